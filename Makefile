@@ -34,7 +34,7 @@ endif
 .PHONY: help demo setup test lint fix docs protos generate clean sim chaos mutants fuzz soak bench
 
 help: ## show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # Daily work
 
@@ -45,7 +45,7 @@ setup: $(VENV)/.test ## install the packages for the examples and the fast tests
 
 # These tests wait less, and each worker needs time to collect them.
 test: WORKERS = 3
-test: $(VENV)/.test ## run the fast tests of both layers
+test: $(VENV)/.test ## run the fast tests of the framework
 	$(PYTEST) $(ARGS)
 
 # `testpaths` in pyproject.toml has only the files of `make test`.
@@ -158,6 +158,9 @@ check-bit-flips: $(VENV)/.test ## flipped bits in the records of a class
 
 check-attacks: $(VENV)/.test ## invalid requests and floods on the port of a node
 	$(RUN) tests.robustness.attacks.port --seed $(FIRST_SEED) --minutes 10 $(ARGS)
+
+# An add-on has its own targets. The framework also works in a copy without addons/.
+-include addons/*/targets.mk
 
 # Environments
 

@@ -68,7 +68,8 @@ from raftify.errors.sessions import (
     too_many_sessions,
 )
 from raftify.errors.text import short_line
-from raftify.state_machine import AbstractStateMachine, service_attributes
+from raftify.node.extended_machine import extension_attributes
+from raftify.state_machine import AbstractStateMachine
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 
@@ -90,7 +91,7 @@ _OPEN, _TICK, _LEADER = range(3)
 OPEN_ENTRY: Final = REQUEST.pack(SESSION_PREFIX, _OPEN, 0, 0)
 #: Only advances the clocks.
 CLOCK_ENTRY: Final = REQUEST.pack(SESSION_PREFIX, _TICK, 0, 0)
-#: Precedes data that only the leader can propose; see `ServiceAttributes.entry_is_from_leader`.
+#: Precedes data that only the leader can propose; see `ExtensionAttributes.entry_is_from_leader`.
 LEADER_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 0, 0)
 #: Like `LEADER_HEADER`, for an entry that may use a part of the storage reserve.
 RESERVE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 1, 0)
@@ -202,7 +203,7 @@ class SessionTable:
 
     def __init__(self, machine: AbstractStateMachine) -> None:
         self._machine = machine
-        self._attributes = service_attributes(machine)
+        self._attributes = extension_attributes(machine)
         #: The wall clock of the stamps, and the sum of their intervals, in microseconds.
         self._time = self._elapsed = 0
         #: The checksum of the cluster's UID in the last stamp.

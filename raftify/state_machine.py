@@ -5,13 +5,11 @@ order. So `apply` must be deterministic. A state machine must also save and rest
 that the log can be compacted. It can optionally answer reads (`query`), and provide a checksum for
 the comparison of members (`digest`). `node/apply/` calls these methods.
 
-Each of the three base classes for a state machine extends the previous one:
+There are two base classes for a state machine:
 
 - `AbstractStateMachine` converts its whole state to and from one `bytes` object.
 - `StreamingStateMachine` writes its snapshots to a file in parts, and can do that while entries
   are being applied. It suits a large state.
-- `PersistentStateMachine` also keeps the state itself in files, and continues with them after a
-  clean stop.
 
 `encode` and `decode` of a state machine are for tools. Their defaults use `snapshot` and `restore`,
 and raise ConfigError where that cannot work. `AbstractLogEntry` is optional, because a proposal can
@@ -22,9 +20,8 @@ from __future__ import annotations
 
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from io import BytesIO
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol, Self, cast
 
 from raftify.errors import ConfigError
@@ -268,166 +265,6 @@ class StreamingStateMachine(AbstractStateMachine):
 
     def restore(self, data: bytes) -> None:
         self.read_snapshot(BytesIO(data))
-
-
-class ServiceAttributes:
-    """A further base class for a state machine that works with a `Service`.
-
-    Provisional: a minor release can change this class.
-
-    The node sets the attributes `entry_*`, and the program sets the others.
-
-    Attributes:
-        entry_recoveries: how often the data was recovered or restored into a new cluster, up to
-            the entry that `apply` receives.
-        entry_is_from_leader: True if the leader's own program proposed the entry that `apply`
-            receives, with `Leadership.append`. Clients cannot do this.
-        proposal_refusal: if it is not empty, the leader appends only the entries of
-            `Leadership.append`. Each proposal raises RejectEntry with this text. Set it before the
-            node is created.
-        program_version: up to 256 bytes that identify the release of the program. Set it before the
-            node is created. The leader sees it in `Leadership.versions`, and prefers a successor
-            with its own version.
-        program_names: the name of the program, such as "class Bank", and then those of the programs
-            that it extends. Set them before the node is created. A client can check them with
-            `RaftServiceClient.require_program`.
-        lacks_isolation: True if the node's process runs code of an application that could run in
-            child processes, as a `State` class does in a `Node`. `raftify-cli status`
-            shows it, and `can_crash` of `RaftServiceClient.query` depends on it.
-        name_in_errors: replaces the name of this class in error messages, for example if it wraps
-            another class.
-        reported_counts: up to 1,024 integers for `NodeReport.counts`, by name. They must not be
-            negative. To change them, assign another mapping, because the node reads it on another
-            thread.
-    """
-
-    entry_recoveries: int = 0
-    entry_is_from_leader: bool = False
-    proposal_refusal: str = ""
-    program_version: bytes = b""
-    program_names: tuple[str, ...] = ()
-    lacks_isolation: bool = False
-    name_in_errors: str = ""
-    reported_counts: Mapping[str, int] = MappingProxyType({})
-
-
-def service_attributes(machine: AbstractStateMachine) -> ServiceAttributes:
-    """Return `machine` if it has that base class, and otherwise an object with the defaults."""
-    return machine if isinstance(machine, ServiceAttributes) else ServiceAttributes()
-
-
-class PersistentStateMachine(StreamingStateMachine, ServiceAttributes):
-    """A state machine that keeps a large state in its own files, and writes them without syncs.
-
-    Provisional: a minor release can change this class.
-
-    The node uses the files again only after a clean stop, and then it replays no entry. After a
-    crash, or if they belong to another log, it builds the state from its snapshot and its log. A
-    state machine whose files survive a crash can implement `applied_index` instead.
-
-    - A snapshot is due only when the log since the last one is larger than `size_bytes`. The
-      storage quota keeps space for two snapshots and a second copy of the state.
-    - If `apply`, `read_snapshot` or `reset` raises StorageFull, it must have changed nothing. The
-      node repeats the call until there is space, and skips no entry.
-    - If a method finds damaged data, it sets `damage` and raises StorageCorrupted. The node then
-      builds the state again, and takes no snapshot meanwhile.
-    - The node cannot check the files, because it does not know them. So `close` stores a checksum
-      of the files and of the checkpoint, and `resume` verifies it. Otherwise a flipped bit can
-      reach the other members in a snapshot.
-
-    All methods are plain functions, and run on the state machine's thread.
-    """
-
-    #: The current size of the state on the disk, in bytes. The state machine keeps it up to date.
-    size_bytes: int = 0
-    #: Why the state is wrong, or "". Any thread can set it. The node also sets it if the digest
-    #: differs from that of the majority. The node clears it when it has built the state again.
-    #: If a background thread can find damage in the new files before that, use a property that
-    #: still returns this damage afterwards. The node then builds the state once more.
-    damage: str = ""
-    #: The message of the StorageFull after which the node waits for space, or "". The node sets it.
-    lack_of_space: str = ""
-    #: True from a comparison that has found a difference until the repair. The node sets it. Code
-    #: that reads the state outside of a query must then wait with `Raft.read_index`.
-    is_wrong: bool = False
-    #: For a program that computes its entries on the leader: a few bytes that identify the last
-    #: entry that has changed the state. They must sort in the order of these entries. A new leader
-    #: then gives no read index, and so does not call `on_leader_change`, until it has compared its
-    #: position with those of the other voters. A follower that has loaded its state compares with
-    #: the leader before its first linearizable read. b"" turns these checks off.
-    position: bytes = b""
-    #: `apply` sets it to `entry_index` before it rejects an entry that the leader cannot have
-    #: computed on this state. The node then holds its reads, and the members compare `position`.
-    disputed_index: int = 0
-
-    @property
-    def is_usable(self) -> bool:
-        """False while the state is damaged or waits for space."""
-        return not (self.damage or self.lack_of_space)
-
-    @property
-    def can_lead(self) -> bool:
-        """False while this member could not serve as the leader. By default, `is_usable`.
-
-        A leader then transfers its role to a voter that can lead. The node reads this property on
-        its event loop at each tick.
-        """
-        return self.is_usable
-
-    @abstractmethod
-    def read_checkpoint(self) -> bytes | None:
-        """Return the bytes that `close` has stored, or None. Do not open the state's files.
-
-        This is the first call at a start. `resume` follows if the checkpoint matches the cluster,
-        the node and its log. Otherwise `reset` follows.
-        """
-
-    @abstractmethod
-    def resume(self) -> None:
-        """Verify the files, delete the checkpoint, sync the deletion, and then open the files.
-
-        Raises:
-            StorageCorrupted: the files are not as `close` has left them. `reset` follows.
-        """
-
-    @abstractmethod
-    def reset(self) -> None:
-        """Delete the checkpoint and the files without opening them, and create an empty state."""
-
-    @abstractmethod
-    def close(self, checkpoint: bytes | None) -> None:
-        """Close the files. If there is a `checkpoint`, sync them, and after that store it."""
-
-    def check_files(self) -> None:
-        """Set `damage` if another program has deleted or replaced the files.
-
-        This method is optional. A node with a log directory calls it every few seconds.
-        """
-
-    @property
-    def needs_clean_up(self) -> bool:
-        """True while `clean_up` has work. The node reads it on its event loop at each tick."""
-        return False
-
-    def clean_up(self) -> None:
-        """Do a short step of the work that `apply` has postponed, such as freeing deleted data.
-
-        This method is optional. The node calls it between the other calls while `needs_clean_up`
-        is True, also while `apply` waits for space. It must not change the state that queries,
-        snapshots and digests see, because each member calls it at other times.
-
-        Raises:
-            StorageError: the step has failed. The node tries again at its next tick.
-        """
-
-    def start_digest(self) -> Callable[[], bytes]:
-        """Fix the current state in a short time, and return a function that computes its digest.
-
-        This method is optional, and replaces `digest`. The function runs on another thread while
-        `apply` continues. The longer the function takes, the more rarely the members compare their
-        digests. A member that differs from the majority installs the leader's snapshot.
-        """
-        raise NotImplementedError(f"{type(self).__name__} has no start_digest method")
 
 
 def _write_to(buffer: BytesIO, machine: StreamingStateMachine) -> bytes:

@@ -9,8 +9,7 @@ from collections import Counter
 import pytest
 
 from raftify import sessions
-from raftify.callers import REQUEST, SESSION_PREFIX
-from raftify.callers import Caller
+from raftify.callers import REQUEST, SESSION_PREFIX, Caller
 from raftify.sessions import (
     CLOCK_ENTRY,
     NO_RESULT,

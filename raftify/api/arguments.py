@@ -18,14 +18,9 @@ from raftify.config.protection import check_protected, with_environment
 from raftify.config.secret import SecretTls
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool, check_int, short_repr
+from raftify.node.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.peers import Address, check_machine_name, reachable_address, split_addresses
-from raftify.state_machine import (
-    AbstractLogEntry,
-    AbstractStateMachine,
-    PersistentStateMachine,
-    StreamingStateMachine,
-    service_attributes,
-)
+from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
 from raftify.storage.interface import StableStorage
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Transport
@@ -63,7 +58,7 @@ def check_machine(address_name: str, address: str, machine_name: str, machine: o
             f"{machine_name} must be an instance of an AbstractStateMachine, not {machine!r:.60}"
         )
     _check_methods(machine)
-    version: object = service_attributes(machine).program_version
+    version: object = extension_attributes(machine).program_version
     if not isinstance(version, bytes) or len(version) > MAX_VERSION_BYTES:
         raise ConfigError(
             f"program_version must be at most {MAX_VERSION_BYTES} bytes, because each connection "

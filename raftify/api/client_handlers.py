@@ -1,7 +1,7 @@
 """ClientHandlers: the requests that this node processes itself, for local callers and for RPCs.
 
 This class is the local implementation of `NodeApi`; `RemoteNode` is the one that calls another
-node. The requests are proposals, queries, calls of the program's `Service`, changes of the
+node. The requests are proposals, queries, calls of the `Extension`, changes of the
 membership and of the leader, discovery, snapshots, backups, log compaction, and reports.
 
 The class has little logic, and passes most calls to the part of the node that implements them. It
@@ -32,7 +32,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from raftify_objects.host.service_host import ServiceHost
 from raftify.cluster.changes import MembershipChanger
 from raftify.cluster.discovery import Discovery
 from raftify.cluster.first_membership import initialize
@@ -45,10 +44,10 @@ from raftify.errors import (
 )
 from raftify.errors.timeouts import timed_out
 from raftify.node.apply.hash_check import HashCheck
-from raftify_objects.host.position_check import PositionCheck
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.backups import BackupSource
 from raftify.node.context import NodeContext
+from raftify.node.extension import Extension
 from raftify.node.leader_transfer import LeaderTransfer
 from raftify.node.loop.proposals import RequestQueue
 from raftify.node.loop.ready_loop import ReadyLoop
@@ -60,7 +59,7 @@ from raftify.wire.report import NodeReport
 
 
 class ClientHandlers:
-    """Implements `NodeApi`, which describes the methods. It has no relation to `Service`."""
+    """Implements `NodeApi`, which describes the methods."""
 
     def __init__(
         self,
@@ -72,14 +71,13 @@ class ClientHandlers:
         local_reads: ReadBatcher,
         stale_reads: ReadBatcher,
         runner: StateMachineRunner,
-        service: ServiceHost,
         membership: MembershipChanger,
         transfer: LeaderTransfer,
         snapshots: SnapshotManager,
         turns: SnapshotTurns,
         backups: BackupSource,
         hash_check: HashCheck,
-        positions: PositionCheck,
+        extension: Extension,
         discovery: Discovery,
         report: Callable[[], NodeReport],
     ) -> None:
@@ -94,15 +92,15 @@ class ClientHandlers:
         self._snapshots = snapshots
         self._turns = turns
         self._hash_check = hash_check
-        self._positions = positions
+        self._extension = extension
         self._discovery = discovery
         self._report = report
         self._leader_reads = leader_reads
         self._local_reads = local_reads
         self._stale_reads = stale_reads
         # Other parts implement these calls completely.
-        self.request = service.request
-        self.read_stream = service.read_stream
+        self.request = extension.request
+        self.read_stream = extension.read_stream
         self.change_config = membership.change_config
         self.leave_joint = membership.leave_joint
         self.raise_feature_level = membership.raise_feature_level
@@ -131,8 +129,8 @@ class ClientHandlers:
         deadline = loop.time() + timeout
         self._requests.read(future, deadline)
         index = await future
-        if not self._positions.is_confirmed:
-            await self._positions.wait_until_confirmed(timeout=max(deadline - loop.time(), 0))
+        if not self._extension.is_confirmed:
+            await self._extension.wait_until_confirmed(timeout=max(deadline - loop.time(), 0))
         return index
 
     def query(
@@ -265,7 +263,7 @@ class ClientHandlers:
 
     async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
         if is_position:
-            return await self._positions.leader_position(index, timeout=timeout)
+            return await self._extension.leader_position(index, timeout=timeout)
         return await self._hash_check.digest_at(index, timeout=timeout)
 
     async def read_state(self, *, timeout: float) -> bytes:

@@ -51,7 +51,7 @@ from typing import Any, Final, Generic
 from raftify.api.authentication import Authenticator
 from raftify.api.client_handlers import ClientHandlers
 from raftify.api.peer_handlers import PeerHandlers
-from raftify_objects.host.service_host import ServiceHost
+from raftify.callers import Caller
 from raftify.cluster.bootstrap import ClusterBootstrap
 from raftify.cluster.changes import MembershipChanger
 from raftify.cluster.discovery import ClusterSettings, Discovery
@@ -91,12 +91,12 @@ from raftify.latency import Latencies
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.causes import find_delay
 from raftify.node.apply.hash_check import HashCheck
-from raftify_objects.host.persistence import PersistentState
-from raftify_objects.host.position_check import PositionCheck
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.backups import BackupSource
 from raftify.node.context import NodeContext, PeerAddresses
 from raftify.node.degradation import ClusterHealth
+from raftify.node.extended_machine import extension_attributes
+from raftify.node.extension import Extension, NodeParts
 from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer
 from raftify.node.load_state import load_state
@@ -117,7 +117,7 @@ from raftify.node.snapshots import SnapshotManager
 from raftify.node.state import NodeState, PeerActivity
 from raftify.node.stop_snapshot import StopSnapshot
 from raftify.peers import InitialRole
-from raftify.state_machine import Machine_co, service_attributes
+from raftify.state_machine import Machine_co
 from raftify.storage.interface import StableStorage, WriteBatch
 from raftify.transport.interface import RemoteNode, Transport
 from raftify.wire.report import NodeReport, RunningState
@@ -156,6 +156,9 @@ class RaftNode(Generic[Machine_co]):
         self.logger = line_logger(logger)
         cluster = cluster or ClusterSettings()
         self.state = self._create_state(address, cluster)
+        has_certificate = config.tls is not None and config.tls.node_name
+        #: The sender of the requests that this node's program makes.
+        self.own_program = Caller(self.state.name if has_certificate else "", is_administrator=True)
         log = WriteBehindLog(storage, self._on_snapshot_missing)
         self.context = self._create_context(log, transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
@@ -164,7 +167,7 @@ class RaftNode(Generic[Machine_co]):
         self._create_loop_parts(log)
         self._create_cluster_parts(cluster)
         self._create_status_parts()
-        self._create_services()
+        self._create_handlers()
         #: The report from just before the storage was closed. `inspect` returns it afterwards.
         self._last_report: NodeReport | None = None
         #: The error with which the cluster has rejected this node permanently. `run` raises it.
@@ -190,7 +193,7 @@ class RaftNode(Generic[Machine_co]):
         state.peer_address = cluster.peer_address
         state.initial_role = InitialRole.LEARNER if self.config.learner else InitialRole.VOTER
         state.entry_type = self.state_machine.entry_type
-        attributes = service_attributes(self.state_machine)
+        attributes = extension_attributes(self.state_machine)
         state.program_version = attributes.program_version
         state.proposal_refusal = attributes.proposal_refusal
         committed = self.storage.initial_state().hard_state.commit
@@ -285,8 +288,7 @@ class RaftNode(Generic[Machine_co]):
         transfer = self.transfer = LeaderTransfer(context)
         self.automatic_transfer = AutomaticTransfer(context, transfer)
         self._hash_check = HashCheck(context, runner, self._applier, leader, transfer)
-        self.positions = PositionCheck(context, runner, self._hash_check, leader)
-        self._persistent = PersistentState(context, runner, self._applier, transfer)
+        self.extension = self._create_extension()
         self._turns = SnapshotTurns(context, runner, leader, transfer)
         self._snapshots = SnapshotManager(context, runner, self.quota, self._turns)
         if runner.persistent is None:  # a persistent state begins with `reset`
@@ -312,12 +314,26 @@ class RaftNode(Generic[Machine_co]):
             self._on_rejected,
         )
 
+    def _create_extension(self) -> Extension:
+        kind: type[Extension] = self._runner.attributes.extension_type() or Extension
+        parts = NodeParts(
+            context=self.context,
+            runner=self._runner,
+            applier=self._applier,
+            hash_check=self._hash_check,
+            leader=self.leader,
+            transfer=self.transfer,
+            quota=self.quota,
+            own_program=self.own_program,
+        )
+        return kind(parts)
+
     def _create_status_parts(self) -> None:
         """Create the parts that report on this node."""
         context = self.context
         self.metrics = MetricsCollector(context)
         self._health = HealthMonitor(
-            context, self._runner, self.positions, self._writer.stalled_for, self.quota.problem
+            context, self._runner, self.extension, self._writer.stalled_for, self.quota.problem
         )
         self.readiness = Readiness(context, self.leader, self.metrics, self._health)
         self._timeline = NodeTimeline(context)
@@ -337,11 +353,10 @@ class RaftNode(Generic[Machine_co]):
         is_hindered = is_leaving or self._turns.is_busy or self.quota.problem()
         return self._runner.condition.may_lead and not is_hindered
 
-    def _create_services(self) -> None:
+    def _create_handlers(self) -> None:
         """Create the parts that answer callers and peers."""
         context, discovery, runner = self.context, self._discovery, self._runner
-        self.service = ServiceHost(context, runner)
-        batcher = partial(ReadBatcher, context, runner, self.positions, self.service.answer_queries)
+        batcher = partial(ReadBatcher, context, runner, self.extension)
         self.reads = batcher(self.leader.read_index, context.latencies.read)
         self.stale_reads = batcher(None, context.latencies.read)
         self.api: ClientHandlers = ClientHandlers(
@@ -353,14 +368,13 @@ class RaftNode(Generic[Machine_co]):
             local_reads=batcher(self.leader.read_index),
             stale_reads=batcher(None),
             runner=runner,
-            service=self.service,
+            extension=self.extension,
             membership=self._membership,
             transfer=self.transfer,
             snapshots=self._snapshots,
             turns=self._turns,
             backups=BackupSource(context, self._runner, self._snapshots, self.leader),
             hash_check=self._hash_check,
-            positions=self.positions,
             discovery=discovery,
             report=self.report,
         )
@@ -474,7 +488,7 @@ class RaftNode(Generic[Machine_co]):
             if handover and self.state.running is RunningState.RUNNING:
                 await self.transfer.transfer_before_shutdown()
             if self.state.running is RunningState.RUNNING:
-                await self.service.stop()
+                await self.extension.stop()
         finally:
             self._stop.set()
         await self._finished.wait()
@@ -531,7 +545,7 @@ class RaftNode(Generic[Machine_co]):
             self.context,
             runner=self._runner,
             applier=self._applier,
-            persistent=self._persistent,
+            extension=self.extension,
             stop_snapshot=self._stop_snapshot,
             snapshots=self._snapshots,
             hash_check=self._hash_check,
@@ -557,11 +571,10 @@ class RaftNode(Generic[Machine_co]):
             self._own_membership.on_tick,
             self._joining.on_tick,
             self._clock.on_tick,
-            self.service.on_tick,
+            self.extension.on_tick,
             self.api.on_tick,
             self.reads.refuse_without_space,
             self._hash_check.on_tick,
-            self._persistent.on_tick,
             self._probes.on_tick,
             self.transfer.on_tick,
             self.automatic_transfer.on_tick,
@@ -577,14 +590,14 @@ class RaftNode(Generic[Machine_co]):
             "ticker": run_ticker(self.config.tick_interval, on_tick, self._probes.on_delay),
             "finder": run_ticker(_BOOTSTRAP_INTERVAL, (self._bootstrap.on_tick,)),
         }
-        if self.positions.is_enabled:
-            coroutines["positions"] = self.positions.run()
+        if (extension := self.extension.run()) is not None:
+            coroutines["extension"] = extension
         if self.quota.is_enabled or self._runner.persistent is not None:
             coroutines["quota"] = self.quota.run(self.transfer)
         check = self.storage.directory_check()
         if check is not None:
             coroutines["directory-check"] = watch_log_directory(
-                self.context, check, self._snapshots.replace_corrupted, self._persistent.check_files
+                self.context, check, self._snapshots.replace_corrupted, self.extension.check_files
             )
         return coroutines
 
@@ -641,7 +654,7 @@ class RaftNode(Generic[Machine_co]):
         self._ready_loop.reject_pending(self.state.stopped_error)
         self.context.loop_executor.fail_all(self.state.stopped_error)
         self._snapshots.fail_requests(self.state.stopped_error)
-        self.service.close()
+        self.extension.fail_pending()
         self._runner.condition.close()
         self.readiness.close()
         self.state.notify()
@@ -665,7 +678,7 @@ class RaftNode(Generic[Machine_co]):
                 finally:
                     await self._cancel(self._applying)
             await self.context.background.end(timeout=self.config.shutdown_timeout)
-            await self._persistent.close(self._snapshots.log_bytes)
+            await self.extension.close(self._snapshots.log_bytes)
             await self._close_storage()
         finally:
             if self.state.failure is None:

@@ -46,7 +46,6 @@ from raftify.api.creation import create_node, open_storage, owned
 from raftify.api.leader_tasks import LeaderCallback, LeaderTask
 from raftify.api.monitor import NodeMonitor
 from raftify.api.node import RaftNode
-from raftify_objects.host.service_calls import ServiceCalls
 from raftify.api.wait import Wait, Watch
 from raftify.callers import response_bytes
 from raftify.client import create_client
@@ -79,6 +78,7 @@ from raftify.errors.arguments import check_bool, check_int, seconds, user_path
 from raftify.errors.text import line_logger
 from raftify.errors.timeouts import without_timeout
 from raftify.health.report import EntryDecoder, with_decoded
+from raftify.node.extension import Extension
 from raftify.node.state import RuntimeConfig
 from raftify.peers import (
     ClusterJoinTicket,
@@ -746,7 +746,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
     def session(self) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
-        owner = self._node.service.own_program.owner
+        owner = self._node.own_program.owner
 
         def propose(entry: bytes, timeout: float | None) -> Awaitable[bytes]:
             owned = with_owner(entry, owner)
@@ -1153,9 +1153,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         return self._monitor
 
     @property
-    def extension(self) -> ServiceCalls:
-        """The calls for a layer on top of this one; see the provisional `raftify.extensions`."""
-        return ServiceCalls(self._node)
+    def _extension(self) -> Extension:
+        """The part of the node through which an add-on makes its calls."""
+        return self._node.extension
 
     @property
     def runtime_config(self) -> RuntimeConfig:

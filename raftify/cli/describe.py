@@ -1,8 +1,8 @@
 """`raftify-cli describe`: the commands that inspect log directories and running nodes.
 
 They change nothing. This module defines the arguments of all of them, and runs `node` and
-`metrics`. `describe_directory.py` runs `logs` and `metadata`, and `raftify_objects/cli/tables.py` runs
-`tables` and `records`.
+`metrics`. `describe_directory.py` runs `logs` and `metadata`, and `raftify_objects/cli/tables.py`
+runs `tables` and `records`.
 """
 
 from __future__ import annotations

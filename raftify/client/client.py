@@ -264,7 +264,7 @@ class RaftServiceClient(MembershipChanges):
         if all addresses belong to other programs.
 
         Args:
-            names: like `ServiceAttributes.program_names`. The first name of the client must be
+            names: like `ExtensionAttributes.program_names`. The first name of the client must be
                 among those of the node, or the first name of the node among those of the client.
         """
         self._endpoints.program_names = tuple(text("name", n) for n in as_list("names", names))

@@ -119,7 +119,7 @@ def _record_old_cluster(storage: RecordStorage, header: BackupHeader) -> None:
     """Append a clock entry of the backup's cluster.
 
     A leader writes a *stamp*, with its time and a hash of the cluster's UID, into some entries. A
-    clock entry has only a stamp. `ServiceAttributes.entry_recoveries` grows when the UID in a
+    clock entry has only a stamp. `ExtensionAttributes.entry_recoveries` grows when the UID in a
     stamp differs from that in the previous stamp. The backup may contain no stamp with the UID of
     its own cluster, so this function adds one.
     """

@@ -27,7 +27,8 @@ _MAX_FRAMES: Final = 80
 _MAX_CHARACTERS: Final = 4000
 #: A text with a place is cut to these bytes, so that the place fits into the error of a job.
 _TEXT_BYTES: Final = 900
-_RAFTIFY: Final = f"{Path(__file__).parent.parent}{os.sep}"
+#: The folders whose frames are not the user's code. An add-on adds its own when it is imported.
+OWN_FOLDERS: Final = [f"{Path(__file__).parent.parent}{os.sep}"]
 #: The file name of the functions that raftify generates.
 GENERATED_FILE: Final = "<raftify>"
 _STANDARD_LIBRARY: Final = (f"{sysconfig.get_path('stdlib')}{os.sep}", "<frozen ")
@@ -86,7 +87,7 @@ def parse_stack(text: str) -> list[Frame]:
     """
     stacks = []
     blocks = text.split("\n\n")
-    blocks.sort(key=lambda text: (_RAFTIFY not in text, "Current thread" not in text))
+    blocks.sort(key=lambda text: (not _names_own_file(text), "Current thread" not in text))
     for block in blocks:
         frames = [
             Frame(_unescape(file), int(line), _unescape(function))
@@ -95,6 +96,14 @@ def parse_stack(text: str) -> list[Frame]:
         if frames:
             stacks.append(frames if "most recent call last" in block else frames[::-1])
     return next(filter(user_frame, stacks), stacks[0] if stacks else [])
+
+
+def _names_own_file(text: str) -> bool:
+    return any(folder in text for folder in OWN_FOLDERS)
+
+
+def _is_own(frame: Frame) -> bool:
+    return frame.file.startswith(tuple(OWN_FOLDERS))
 
 
 def _unescape(text: str) -> str:
@@ -121,7 +130,7 @@ def _after_start(stack: list[Frame]) -> list[Frame]:
     They are not the user's code, although Sentry and debuggers add their frames there.
     """
     if stack and (stack[0].function == "_bootstrap" or stack[0][:3] == _START_OF_CHILD):
-        return [*dropwhile(lambda frame: not frame.file.startswith(_RAFTIFY), stack)] or stack
+        return [*dropwhile(lambda frame: not _is_own(frame), stack)] or stack
     return stack
 
 
@@ -133,7 +142,7 @@ def _package_of(frame: Frame) -> str:
 
 def _is_framework(frame: Frame) -> bool:
     """Return True for a frame of raftify or of the standard library."""
-    if frame.file.startswith(_RAFTIFY) or frame.file == GENERATED_FILE:
+    if _is_own(frame) or frame.file == GENERATED_FILE:
         return True
     return frame.file.startswith(_STANDARD_LIBRARY) and not _package_of(frame)
 

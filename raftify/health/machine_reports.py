@@ -20,7 +20,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from raftify.errors.arguments import short_repr
-from raftify.state_machine import AbstractStateMachine, service_attributes
+from raftify.node.extended_machine import extension_attributes
+from raftify.state_machine import AbstractStateMachine
 from raftify.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
 from raftify.wire.report import MAX_REPORT_ITEMS
 
@@ -82,7 +83,7 @@ def _read_counts(machine: AbstractStateMachine) -> tuple[dict[str, int], list[Pr
     counts: dict[str, int] = {}
     mistake = ""
     try:
-        value: object = service_attributes(machine).reported_counts
+        value: object = extension_attributes(machine).reported_counts
         if not isinstance(value, Mapping):
             mistake = f"is {short_repr(value)}: assign a dict"
         elif len(value) > MAX_REPORT_ITEMS:

@@ -38,10 +38,10 @@ from typing import Final, NamedTuple, Self
 
 from raftify.core.types import INVALID_ID
 from raftify.health.machine_reports import problems_of
-from raftify_objects.host.position_check import PositionCheck
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
 from raftify.node.degradation import STUCK_SECONDS
+from raftify.node.extension import Extension
 from raftify.peers import label_of
 from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import RunningState
@@ -141,7 +141,7 @@ class HealthMonitor:
         self,
         context: NodeContext,
         runner: StateMachineRunner,
-        positions: PositionCheck,
+        extension: Extension,
         disk_stalled_for: Callable[[float], float],
         quota_problem: Callable[[], str],
     ) -> None:
@@ -152,7 +152,7 @@ class HealthMonitor:
         self._health = context.health
         self._logger = context.logger
         self._runner = runner
-        self._positions = positions
+        self._extension = extension
         self._disk_stalled_for = disk_stalled_for
         self._quota_problem = quota_problem
         self._tick_interval = config.tick_interval
@@ -307,7 +307,7 @@ class HealthMonitor:
 
     def _wait_for_positions(self, now: float) -> Iterator[tuple[Problem, float]]:
         """Yield a problem with its start if this leader has not been confirmed for long."""
-        if not self._state.is_leader or self._positions.is_confirmed:
+        if not self._state.is_leader or self._extension.is_confirmed:
             self._unconfirmed_since = None
         elif (start := self._unconfirmed_since) is None:
             self._unconfirmed_since = now

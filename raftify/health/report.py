@@ -30,12 +30,13 @@ from raftify.health.machine_reports import counts_of
 from raftify.health.problems import HealthMonitor
 from raftify.node.apply.applier import state_machine_payload
 from raftify.node.context import NodeContext
+from raftify.node.extended_machine import extension_attributes
 from raftify.node.loop.conf_applier import ConfChangeApplier
 from raftify.node.loop.proposals import RequestQueue
 from raftify.node.loop.quota import StorageQuota
 from raftify.peers import Membership, fingerprint, label_of
 from raftify.sessions import without_header
-from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, service_attributes
+from raftify.state_machine import AbstractLogEntry, AbstractStateMachine
 from raftify.storage.interface import StableStorage
 from raftify.version import VERSION
 from raftify.wire.records import SnapshotDescriptor
@@ -118,7 +119,7 @@ def _program(machine: AbstractStateMachine) -> dict[str, Any]:
     """Return the fields of the report that the state machine sets."""
     return {
         "counts": counts_of(machine),
-        "lacks_isolation": bool(service_attributes(machine).lacks_isolation),
+        "lacks_isolation": bool(extension_attributes(machine).lacks_isolation),
     }
 
 

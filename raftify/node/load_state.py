@@ -15,9 +15,9 @@ from __future__ import annotations
 
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.hash_check import HashCheck
-from raftify_objects.host.persistence import PersistentState
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
+from raftify.node.extension import Extension
 from raftify.node.snapshots import SnapshotManager
 from raftify.node.stop_snapshot import StopSnapshot
 
@@ -27,7 +27,7 @@ async def load_state(
     *,
     runner: StateMachineRunner,
     applier: Applier,
-    persistent: PersistentState,
+    extension: Extension,
     stop_snapshot: StopSnapshot,
     snapshots: SnapshotManager,
     hash_check: HashCheck,
@@ -36,7 +36,7 @@ async def load_state(
 
     The first source that can be used wins, because it leaves the fewest entries to apply again:
 
-    1. The files of a `PersistentStateMachine`, if their checkpoint matches the log.
+    1. The files of a `PersistentStateMachine`, if its `Extension` can load them.
     2. The data that a state machine with `applied_index` has loaded itself, unless the latest
        snapshot is newer.
     3. The snapshot of the last clean stop. Only state machines without own files have one.
@@ -51,8 +51,11 @@ async def load_state(
     """
     latest = context.storage.latest_snapshot()
     await runner.read_applied_index(context.storage.last_index())
-    if checkpoint := await persistent.open():
-        snapshots.on_resumed(checkpoint.applied, checkpoint.log_bytes)
+    if loaded := await extension.load():
+        context.raw.resume_applied(loaded.applied)
+        applier.resume(loaded.applied)
+        context.state.conf_applied_index = loaded.applied
+        snapshots.on_resumed(loaded.applied, loaded.log_bytes)
     else:
         # For a state machine with own files, this call only deletes an old stop snapshot.
         is_restored = await stop_snapshot.restore()

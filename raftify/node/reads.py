@@ -60,10 +60,10 @@ from raftify.errors import DeadlineExceeded, NoLeader, Overloaded, QuotaExceeded
 from raftify.errors.debuggers import DebuggableTimeout
 from raftify.errors.timeouts import naming_timeout, timed_out
 from raftify.latency import Calls
-from raftify_objects.host.position_check import PositionCheck
-from raftify.node.apply.queries import AnswerQueries, Query
+from raftify.node.apply.queries import Query
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
+from raftify.node.extension import Extension
 from raftify.storage.log_state import BOOTSTRAP_INDEX
 
 #: Reads share a batch only if their timeouts differ by less than this number of seconds.
@@ -107,8 +107,7 @@ class ReadBatcher:
         self,
         context: NodeContext,
         runner: StateMachineRunner,
-        positions: PositionCheck,
-        answer: AnswerQueries,
+        extension: Extension,
         read_index: Callable[[float], Awaitable[int]] | None,
         calls: Calls | None = None,
     ) -> None:
@@ -125,8 +124,8 @@ class ReadBatcher:
         self._calls = calls or Calls()
         self._read_index = read_index
         self._runner = runner
-        self._positions = positions
-        self._answer = answer
+        self._extension = extension
+        self._answer = extension.answer_queries
         #: The batches that still accept reads, by `timeout // _TIMEOUT_STEP`.
         self._open: dict[float, _Batch] = {}
         #: The batches with a read that is not released. A dict keeps the order for simulations.
@@ -151,7 +150,7 @@ class ReadBatcher:
                     what="the repair of this node's state",
                 )
                 # The repair has loaded another state.
-                await self._positions.verify(end)
+                await self._extension.verify(end)
         return index
 
     def fail_waiting(self, make_error: Callable[[], RaftifyError]) -> None:
@@ -301,7 +300,7 @@ class ReadBatcher:
                     own_round.set_result(None)
                 remaining = max(batch.deadline - loop.time(), 0)
                 await self._state.wait_for_applied(batch.index, timeout=remaining)
-                await self._positions.verify(batch.deadline)
+                await self._extension.verify(batch.deadline)
         elif not self.has_data():
             await self._wait_for_data(batch)
         for future in batch.index_reads:

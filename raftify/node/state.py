@@ -178,9 +178,9 @@ class NodeState:
         self.state_machine: object = None
         #: `AbstractStateMachine.entry_type` of this node.
         self.entry_type: type[AbstractLogEntry] | None = None
-        #: `ServiceAttributes.program_version` of this node.
+        #: `ExtensionAttributes.program_version` of this node.
         self.program_version = b""
-        #: `ServiceAttributes.proposal_refusal` of this node.
+        #: `ExtensionAttributes.proposal_refusal` of this node.
         self.proposal_refusal = ""
         #: True after a call of `quit`, while the node still runs.
         self.is_quitting = False

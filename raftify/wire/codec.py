@@ -23,7 +23,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError
@@ -43,6 +43,7 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import MalformedMessage, NodeRemoved, NotLeader, PeerRejected, RaftifyError
+from raftify.errors.names import ERROR_CLASSES
 from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.errors.text import short_line
 from raftify.errors.timeouts import without_timeout
@@ -368,17 +369,6 @@ def conf_change_from_wire(wire: epb.ConfChangeV2) -> ConfChangeV2:
 # -- errors -----------------------------------------------------------------------------------
 
 
-def _with_subclasses(root: type[RaftifyError]) -> Iterator[type[RaftifyError]]:
-    """Yield `root` and its subclasses in the same module, but none that a program has defined."""
-    yield root
-    for child in root.__subclasses__():
-        if child.__module__ == root.__module__:
-            yield from _with_subclasses(child)
-
-
-_ERROR_CLASSES: Final = {kind.__name__: kind for kind in _with_subclasses(RaftifyError)}
-
-
 def error_to_wire(error: BaseException) -> pb.Error:
     """Convert an exception for another node or a client.
 
@@ -387,7 +377,7 @@ def error_to_wire(error: BaseException) -> pb.Error:
     """
     if not isinstance(error, RaftifyError):
         return pb.Error(kind=RaftifyError.__name__, message="internal error; see the node's log")
-    kind = next(c for c in type(error).__mro__ if _ERROR_CLASSES.get(c.__name__) is c)
+    kind = next(c for c in type(error).__mro__ if ERROR_CLASSES.get(c.__name__) is c)
     text = short_line(without_timeout(error))
     wire = pb.Error(kind=kind.__name__, message=text, reason=encode_reason(error))
     if isinstance(error, NotLeader):
@@ -402,7 +392,7 @@ def error_to_wire(error: BaseException) -> pb.Error:
 
 def error_from_wire(wire: pb.Error) -> RaftifyError:
     """Convert an error. A class unknown to this version becomes a RaftifyError."""
-    kind, text = _ERROR_CLASSES.get(wire.kind), short_line(wire.message)
+    kind, text = ERROR_CLASSES.get(wire.kind), short_line(wire.message)
     if kind is None:
         error = RaftifyError(short_line(f"{wire.kind}: {text}") if wire.kind else text)
     elif issubclass(kind, NotLeader):

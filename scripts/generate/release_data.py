@@ -29,12 +29,9 @@ from unittest.mock import patch
 
 import time_machine
 
-from raftify_objects import Client
-from raftify_objects import Node
-from raftify import Raft
-from raftify import RaftServiceClient
-from raftify import create_client
+from raftify import Raft, RaftServiceClient, create_client
 from raftify.version import VERSION
+from raftify_objects import Client, Node
 from tests.compatibility.programs import (
     MTIME_NS,
     PROGRAMS,

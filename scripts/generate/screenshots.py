@@ -20,15 +20,13 @@ from rich.console import Console
 from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
-from raftify_objects import Client
-from raftify import Config
-from raftify import TlsConfig
-from raftify import create_client
+from addons.objects.tests.support.states import Bank
+from raftify import Config, TlsConfig, create_client
 from raftify.transport.connection.authority import Authority
+from raftify_objects import Client
 from tests.external.operations.browser import open_page
 from tests.support.cli_process import Servers
 from tests.support.programs import read_until
-from addons.objects.tests.support.states import Bank
 
 IMAGES = Path(__file__).resolve().parents[2] / "docs/images"
 TERMINAL = """<pre style="display: inline-block; padding: 20px 24px; border-radius: 10px;

@@ -11,6 +11,7 @@ A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of
 
 from __future__ import annotations
 
+import os
 import re
 import tomllib
 from collections.abc import Iterator, Sequence
@@ -131,7 +132,7 @@ def load(names: Sequence[str] | None = None) -> list[Fault]:
         table = tomllib.loads((_FAULTS / f"{part}.toml").read_text())
         for one in table["fault"]:
             edits = [
-                Edit(Path("raftify", each["file"]), each["old"], each["new"])
+                Edit(Path(os.path.normpath(f"raftify/{each['file']}")), each["old"], each["new"])
                 for each in (one, *one.get("also", ()))
             ]
             fault = Fault(

@@ -27,9 +27,10 @@ from raftify.api.wait import Wait
 from raftify.config import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
-from raftify_objects.host.service_calls import ServiceCalls
 from raftify.storage import ArchiveReader, LogReader
 from raftify.storage.rocksdb import RocksDbStorage
+from raftify_objects.host.extension import calls_of
+from raftify_objects.host.service_calls import ServiceCalls
 from tests.api import bad_calls
 from tests.api.bad_calls import (
     CLIENT,
@@ -108,7 +109,7 @@ async def test_methods_of_raft(which: int) -> None:
         raft = nodes[which]
         members = raft.get_peers()
         assert "\n".join(await check_table(raft, RAFT)) == ""
-        assert "\n".join(await check_table(raft.extension, bad_calls.EXTENSION)) == ""
+        assert "\n".join(await check_table(calls_of(raft), bad_calls.EXTENSION)) == ""
         assert "\n".join(await check_table(raft.wait(0.2), WAIT)) == ""
         assert await raft.propose(b"later", timeout=30) == b"later:1"
         await raft.read_index()

@@ -8,18 +8,13 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Client
-from raftify import ConfigError
-from raftify_objects import Locks
-from raftify_objects import Node
-from raftify import Raft
-from raftify import blocking
-from raftify import create_client
+from addons.objects.tests.support.states import Bank
+from raftify import ConfigError, Raft, blocking, create_client
 from raftify.api.arguments import cluster_settings
 from raftify.cli.main import make_parser
+from raftify_objects import Client, Locks, Node
 from raftify_objects.testing import MemoryCluster
 from tests.support.machines import Tally
-from addons.objects.tests.support.states import Bank
 
 Addresses = Callable[..., list[str]]
 

@@ -20,24 +20,17 @@ from typing import Any, Self, assert_type
 import pytest
 
 import raftify
-from raftify import AbstractStateMachine
-from raftify_objects import Change
-from raftify import Config
-from raftify import MemStorage
-from raftify_objects import State
-from raftify import blocking
-from raftify_objects import command
+import raftify_objects
+from addons.objects.tests.support.states import Bank, NotEnoughMoney
+from raftify import AbstractStateMachine, Config, MemStorage, blocking
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
-from raftify_objects.errors import CommandFailed
-from raftify.errors import ConfigError
-from raftify.errors import NodeStopped
-from raftify.errors import StateMachineError
-from raftify.errors import StorageLocked
+from raftify.errors import ConfigError, NodeStopped, StateMachineError, StorageLocked
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify_objects import Change, State, command
+from raftify_objects.errors import CommandFailed
 from scripts.generate import blocking_stub
 from tests.support.ports import free_address
-from addons.objects.tests.support.states import Bank, NotEnoughMoney
 
 pytestmark = pytest.mark.real
 

@@ -21,6 +21,7 @@ PRELUDE = """
 import atexit, os, sys, threading
 from contextlib import ExitStack
 import raftify
+import raftify_objects
 assert "raftify.blocking" not in sys.modules
 last = ExitStack()
 atexit.register(last.close)  # runs after the handler of raftify

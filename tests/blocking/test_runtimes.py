@@ -190,7 +190,7 @@ def test_a_child_without_the_threads_of_grpc_gets_an_error(
 
 def test_a_fork_before_the_first_use_of_a_lazy_name_is_checked() -> None:
     program = """
-        import asyncio, grpc, os, raftify
+        import asyncio, grpc, os, raftify, raftify_objects
         async def open_channel():
             return grpc.aio.insecure_channel("127.0.0.1:7171")
         other = asyncio.run(open_channel())

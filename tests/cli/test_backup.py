@@ -33,12 +33,12 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
-from raftify_objects.store.replica import Replica
 from raftify.peers import MAX_FEATURE_LEVEL
 from raftify.storage.history.backup_file import (
     read_backup,
 )
 from raftify.wire.records import BackupChunk
+from raftify_objects.store.replica import Replica
 from tests.cli.log_directories import sample
 from tests.support.storage.lmdb_layout import flip_at
 

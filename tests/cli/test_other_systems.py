@@ -26,6 +26,7 @@ PRETEND = "from tests import other_systems; other_systems.pretend({!r})\n"
 PROGRAM = """
 import contextlib, importlib, io, logging, os, pkgutil
 import raftify
+import raftify_objects
 from raftify import blocking, errors
 from raftify.cli.main import main
 from addons.objects.tests.support.states import Bank

@@ -13,9 +13,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftify_objects import Client
-from raftify_objects import State
-from raftify_objects import command
+from addons.objects.tests.support.states import Bank
 from raftify import create_client
 from raftify.cli.format import import_callable
 from raftify.cli.main import main
@@ -27,11 +25,11 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.storage import LogReader
+from raftify_objects import Client, State, command
 from tests.support.cli_process import CliProcess
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
-from addons.objects.tests.support.states import Bank
 
 pytestmark = pytest.mark.real
 BANK = "addons.objects.tests.support.states:Bank"

@@ -11,8 +11,9 @@ import pytest
 from raftify.client import RaftServiceClient
 from raftify.client.spread_reads import MIN_PATIENCE, PERIOD, SpreadReads
 from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed
-from raftify_objects.host.service import Service
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
+from raftify_objects.host.extension import calls_of
+from raftify_objects.host.service import Service
 from tests.support.machines import PlainTally
 from tests.support.simulation import follower, simulated
 
@@ -109,7 +110,7 @@ async def test_a_slow_query_keeps_neither_the_results_nor_the_places_of_its_batc
     cluster: SimulatedCluster,
 ) -> None:
     node = await cluster.leader()
-    node.raft.extension.serve(Service(start_query=start_query))
+    calls_of(node.raft).serve(Service(start_query=start_query))
 
     def start(*queries: bytes) -> list[asyncio.Future[bytes]]:
         return [asyncio.ensure_future(node.runtime.api.query(q, timeout=5)) for q in queries]

@@ -9,19 +9,18 @@ from copy import copy
 
 import pytest
 
-from raftify_objects import Client
-from raftify import Config
-from raftify import create_client
+from addons.objects.tests.support.states import Bank
+from raftify import Config, create_client
 from raftify.errors import NoLeader, RaftifyError
 from raftify.errors.timeouts import name_timeout, timed_out
 from raftify.testing.simulation import SimulatedCluster
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.codec import decode_error, encode_error
+from raftify_objects import Client
 from tests.support.fake_cluster import FakeCluster
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
 from tests.support.simulation import follower, simulated
-from addons.objects.tests.support.states import Bank
 
 
 async def seconds_in_error(call: Awaitable[object]) -> set[str]:

@@ -12,27 +12,18 @@ from typing import Any
 import pytest
 
 from examples.sqlite_counters import Increment, SqliteCounters
-from raftify_objects import Client
-from raftify import Config
-from raftify_objects import Locks
-from raftify_objects import Node
-from raftify import Raft
-from raftify_objects import Table
-from raftify import TlsConfig
-from raftify_objects import command
-from raftify_objects import query
+from raftify import Config, Raft, TlsConfig
 from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
-from raftify_objects.errors import ChangesLost
-from raftify.errors import DeadlineExceeded
-from raftify.errors import PeerRejected
-from raftify.errors import SessionExpired
+from raftify.errors import DeadlineExceeded, PeerRejected, SessionExpired
 from raftify.peers import Peer
 from raftify.sessions import OPEN_ENTRY
 from raftify.storage import LogReader
 from raftify.transport.connection.authority import Authority
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.wire.records import encode_peers
+from raftify_objects import Client, Locks, Node, Table, command, query
+from raftify_objects.errors import ChangesLost
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 

@@ -9,13 +9,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from raftify import Config
-from raftify import MemStorage
-from raftify_objects import Node
-from raftify import Raft
-from raftify_objects import State
-from raftify import TlsConfig
-from raftify import create_client
+from raftify import Config, MemStorage, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main, make_parser
 from raftify.cli.options import client_config
 from raftify.cli.serve import _load_config
@@ -24,6 +18,7 @@ from raftify.config.secret import generate_secret
 from raftify.errors import ConfigError
 from raftify.testing import MemoryNetwork
 from raftify.transport.connection.tls import files_of
+from raftify_objects import Node, State
 from tests.support.machines import Tally
 
 OLD, NEW = str(generate_secret()), str(generate_secret())

@@ -13,8 +13,8 @@ from typing import Any, cast
 import pytest
 
 from raftify import Peer, Peers
-from raftify.state_machine import ServiceAttributes
 from raftify.health import problems
+from raftify.node.extended_machine import ExtensionAttributes
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import decode_report
@@ -310,7 +310,7 @@ async def test_a_problem_of_another_type_does_not_stop_the_node(cluster: Simulat
     assert "has 'cache': use `Problem.of_program`" in metrics.problems[0].text
 
 
-class Reporting(Tally, ServiceAttributes):
+class Reporting(Tally, ExtensionAttributes):
     pass
 
 

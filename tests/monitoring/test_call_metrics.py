@@ -11,10 +11,11 @@ import pytest
 
 from raftify import Raft, create_client
 from raftify.errors import RaftifyError, RejectEntry
-from raftify_objects.host.service import Service
 from raftify.monitoring.prometheus import _samples
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from raftify.transport.interface import Health
+from raftify_objects.host.extension import calls_of
+from raftify_objects.host.service import Service
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally
 from tests.support.simulation import FEW_HEARTBEATS, simulated
@@ -45,13 +46,13 @@ class Forwarder:
         self._raft = raft
 
     def request(self, data: bytes, _caller: object, _deadline: float) -> Awaitable[bytes]:
-        return self._raft.extension.leadership(self._raft.metrics().term).append(data)
+        return calls_of(self._raft).leadership(self._raft.metrics().term).append(data)
 
 
 CALLS: dict[str, tuple[str, Callable[[Raft[Any]], Awaitable[object]]]] = {
     "propose": ("write", lambda raft: raft.propose(b"x", timeout=2)),
     "many": ("write", lambda raft: raft.propose_many([b"y"], timeout=2)),
-    "request": ("write", lambda raft: raft.extension.request(b"z", timeout=2)),
+    "request": ("write", lambda raft: calls_of(raft).request(b"z", timeout=2)),
     "query": ("read", lambda raft: raft.query(b"", timeout=2)),
     "stale": ("read", lambda raft: raft.query(b"", timeout=2, stale=True)),
 }
@@ -65,7 +66,7 @@ async def test_a_call_that_waits_for_the_state_machine_is_slow_and_fails(
 ) -> None:
     (kind, call), node, leader = CALLS[name], cluster.nodes[node_id], cluster.nodes[1]
     await cluster.converge()
-    leader.raft.extension.serve(Service(request=Forwarder(leader.raft).request))
+    calls_of(leader.raft).serve(Service(request=Forwarder(leader.raft).request))
     node.stall(disk=False)
     with node.raft.monitor.measure_latencies(), leader.raft.monitor.measure_latencies():
         (error,) = await asyncio.gather(call(node.raft), return_exceptions=True)

@@ -17,18 +17,17 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from benchmarks.node import Counter
-from raftify_objects import Client
-from raftify import Config
-from raftify import LmdbStorage
-from raftify_objects import Locks
-from raftify import MemStorage
-from raftify_objects import Node
-from raftify import Raft
-from raftify import RaftConfig
-from raftify import TlsConfig
-from raftify import blocking
-from raftify import export_metrics
-from raftify import serve_http
+from raftify import (
+    Config,
+    LmdbStorage,
+    MemStorage,
+    Raft,
+    RaftConfig,
+    TlsConfig,
+    blocking,
+    export_metrics,
+    serve_http,
+)
 from raftify.api.monitor import NodeMonitor
 from raftify.config.secret import generate_secret
 from raftify.errors import (
@@ -40,6 +39,7 @@ from raftify.errors import (
 )
 from raftify.monitoring.poller import ClusterPoller
 from raftify.transport.connection.authority import Authority
+from raftify_objects import Client, Locks, Node
 from tests.support import certificates
 from tests.support.http import CHUNKED, get, read_until_closed, until
 from tests.support.ports import free_address

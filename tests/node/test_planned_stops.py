@@ -11,10 +11,11 @@ from contextlib import suppress
 import pytest
 
 from raftify.api.raft import Raft
-from raftify_objects.host.service import Service
 from raftify.core.types import Role
 from raftify.errors import ConfChangeRejected, ConfigError, NodeStopped, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify_objects.host.extension import calls_of
+from raftify_objects.host.service import Service
 from tests.support.simulation import membership, simulated
 
 #: Seconds: much longer than a leader transfer, and much shorter than an election timeout.
@@ -198,7 +199,7 @@ async def test_stopping_a_follower_does_not_affect_the_leader(cluster: Simulated
 
 async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asyncio.Task[None]:
     """Call `quit` on a follower whose `Service.stop` takes 3 s."""
-    node.raft.extension.serve(Service(stop=lambda: asyncio.sleep(3)))
+    calls_of(node.raft).serve(Service(stop=lambda: asyncio.sleep(3)))
     stopping = asyncio.create_task(node.stop())
     await cluster.until(lambda: node.runtime.state.is_quitting)
     return stopping
@@ -214,9 +215,9 @@ async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
     await asyncio.sleep(SOON)  # it answers a heartbeat
     began = cluster.now
 
-    await leader.call(lambda raft: raft.extension.leadership(term).transfer([node.id]))
+    await leader.call(lambda raft: calls_of(raft).leadership(term).transfer([node.id]))
     assert (cluster.now, leader.runtime.state.term) == (began, term)
-    assert node.id not in leader.raft.extension.leadership(term).versions()
+    assert node.id not in calls_of(leader.raft).leadership(term).versions()
     with pytest.raises(ConfChangeRejected, match="is stopping"):
         await leader.raft.transfer_leader(node.id)
 

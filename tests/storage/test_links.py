@@ -14,11 +14,11 @@ from raftify.cli.main import main
 from raftify.cluster.open_store import open_backend
 from raftify.errors import StorageError
 from raftify.node.snapshots import open_archive
-from raftify_objects.store.replica import Replica
 from raftify.storage import LogReader
 from raftify.storage.backend import LocalDirectory
 from raftify.storage.history.log_archive import ArchiveReader
 from raftify.storage.records.directory import set_aside_log, take_back_log
+from raftify_objects.store.replica import Replica
 from tests.storage.making import fill, make_entries
 
 

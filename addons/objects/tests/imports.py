@@ -2,25 +2,27 @@
 
 import sys
 
-from raftify_objects import Context  # noqa: F401
-from raftify_objects import Cron  # noqa: F401
-from raftify_objects import EffectFailure  # noqa: F401
-from raftify_objects import Index  # noqa: F401
-from raftify_objects import LockHolder  # noqa: F401
-from raftify_objects import Locks  # noqa: F401
-from raftify_objects import Matches  # noqa: F401
-from raftify_objects import Migration  # noqa: F401
-from raftify_objects import NotUnique  # noqa: F401
-from raftify_objects import Scheduled  # noqa: F401
-from raftify_objects import State  # noqa: F401
-from raftify_objects import StoredAs  # noqa: F401
-from raftify_objects import Table  # noqa: F401
-from raftify_objects import command  # noqa: F401
-from raftify_objects import context  # noqa: F401
-from raftify_objects import each  # noqa: F401
-from raftify_objects import effect  # noqa: F401
-from raftify_objects import index  # noqa: F401
-from raftify_objects import query  # noqa: F401
+from raftify_objects import (
+    Context,  # noqa: F401
+    Cron,  # noqa: F401
+    EffectFailure,  # noqa: F401
+    Index,  # noqa: F401
+    LockHolder,  # noqa: F401
+    Locks,
+    Matches,  # noqa: F401
+    Migration,  # noqa: F401
+    NotUnique,  # noqa: F401
+    Scheduled,  # noqa: F401
+    State,  # noqa: F401
+    StoredAs,  # noqa: F401
+    Table,
+    command,
+    context,
+    each,  # noqa: F401
+    effect,
+    index,  # noqa: F401
+    query,
+)
 
 
 @effect

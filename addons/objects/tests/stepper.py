@@ -7,9 +7,8 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import Any
 
-from raftify_objects import State
-from raftify_objects import command
 from raftify.concurrency.wall_clock import time_after
+from raftify_objects import State, command
 from raftify_objects.jobs.claims import Claim, Claimed, decode_claimed
 from raftify_objects.jobs.idempotency import key_header, run_with_key
 from raftify_objects.jobs.steps import JobStep, RunTimer, StepTransaction

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 import raftify
+from addons.objects.tests.support.states import Bank
 from examples.support.children import TOP
 from raftify import errors
 from raftify.errors import ConfigError
 from tests.support.ports import free_address
-from addons.objects.tests.support.states import Bank
 
 CALLS = [
     "Node(bad, **place)",

@@ -11,11 +11,11 @@ from unittest.mock import patch
 
 import pytest
 
+from addons.objects.tests.support.states import Bank, Members, all_records, replicated
 from raftify.cli.main import main
 from raftify.errors import Overloaded, Rejected
 from raftify.testing.simulation import SimulatedNode
 from raftify.wire.records import BackupChunk
-from addons.objects.tests.support.states import Bank, Members, all_records, replicated
 
 Capture = pytest.CaptureFixture[str]
 

@@ -8,14 +8,6 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify import RejectEntry
-from raftify import UnsupportedCommand
-from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, OutcomeUnknown, QueryFailed
-from raftify_objects.leader import sessions
-from raftify_objects.prefixes import POSITION_QUERY
-from raftify_objects.watch.history import ChangeHistory
-from raftify.sessions import OPEN_ENTRY
 from addons.objects.tests.support.states import (
     Bank,
     Members,
@@ -24,6 +16,14 @@ from addons.objects.tests.support.states import (
     SimulatedClient,
     replicated,
 )
+from raftify import RejectEntry, UnsupportedCommand
+from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, OutcomeUnknown, QueryFailed
+from raftify.sessions import OPEN_ENTRY
+from raftify_objects import CommandFailed
+from raftify_objects.host.extension import calls_of
+from raftify_objects.leader import sessions
+from raftify_objects.prefixes import POSITION_QUERY
+from raftify_objects.watch.history import ChangeHistory
 
 
 @replicated(Bank)
@@ -142,7 +142,7 @@ async def test_mistakes_change_nothing(members: Members) -> None:
         with pytest.raises(RejectEntry, match="accepts no proposals"):
             await node.raft.propose(data)
         with pytest.raises(UnsupportedCommand):
-            await node.raft.extension.request(data)
+            await calls_of(node.raft).request(data)
         with pytest.raises(UnsupportedCommand):
             await node.raft.query(data)
     assert await members.agreed(lambda bank: dict(bank.accounts)) == {"ann": 1}

@@ -9,20 +9,15 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify_objects import Cron
+from addons.objects.tests.support.states import Members, replicated, set_wall_clock
 from raftify import QueryFailed
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
-from raftify_objects.host.service_calls import Leadership
-from raftify_objects.testing import Clock
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
 from raftify.wire.problem import ProblemKind
-from addons.objects.tests.support.states import Members, replicated, set_wall_clock
+from raftify_objects import CommandFailed, Cron, State, command, context, effect, query
+from raftify_objects.host.extension import calls_of
+from raftify_objects.host.service_calls import Leadership
+from raftify_objects.testing import Clock
 
 TEN_YEARS = 3650 * 86_400.0
 #: The error of a clock that shows January 1970.
@@ -188,7 +183,7 @@ async def test_a_member_that_starts_with_a_wrong_clock_waits_for_the_majority(
     read = asyncio.create_task(members.read(wrong, Site.look))
     await wrong.raft.ready()
     await leader.raft.transfer_leader(wrong.id)
-    assert wrong.raft.extension.majority_clock() is None
+    assert calls_of(wrong.raft).majority_clock() is None
     for now, _ in await members.call(wrong, Site.stamp), await read:
         assert start < now < start + 5
     await asyncio.sleep(start + 7.8 - true_time(members))

@@ -13,25 +13,22 @@ from unittest.mock import patch
 import pytest
 from msgspec import msgpack, structs
 
-from raftify import AbstractStateMachine
-from raftify import Config
-from raftify_objects import Node
-from raftify import RaftifyError
-from raftify import errors
-from raftify_objects.host.service import split_request
+from addons.objects.tests.support.service import Journal
+from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
+from raftify import AbstractStateMachine, Config, RaftifyError, errors
+from raftify.callers import Caller
 from raftify.cli.main import main
 from raftify.client.session import Session
-from raftify.callers import Caller
-from raftify_objects.host.service import Service
+from raftify.testing.simulation import SimulatedCluster, simulate
+from raftify_objects import Node
+from raftify_objects.host.extension import calls_of
+from raftify_objects.host.service import Service, split_request
 from raftify_objects.state.definition import definition_of
 from raftify_objects.store import records
 from raftify_objects.store.replica import Replica
-from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
-from addons.objects.tests.support.service import Journal
 from tests.support.simulation import simulated
-from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
 
 ACCOUNTS = definition_of(Bank).fields["accounts"]
 assert ACCOUNTS.key is not None
@@ -71,10 +68,10 @@ async def test_the_requests_of_a_member_are_data(members: Members, attack: Attac
     leader, follower, _ = await members.roles()
     await members.call(leader, Bank.deposit, "ann", 5)
     raft, deposit = members.callers[follower].raft, definition_of(Bank).commands["deposit"]
-    session = Session(raft.extension.request, 10)
+    session = Session(calls_of(raft).request, 10)
 
     async def send(data: bytes) -> None:
-        for call in (raft.propose, raft.extension.request):
+        for call in (raft.propose, calls_of(raft).request):
             with pytest.raises(errors.Rejected):
                 await call(data)
         for call_with_result in (session.propose, raft.query):
@@ -104,7 +101,7 @@ async def test_the_entries_of_a_leader_are_data(
         data = msgpack.encode([head.id, new, [[new.revision, "", changes]], records.Changes()])
 
     async def append() -> None:
-        await raft.extension.leadership(raft.metrics().term).append(data)
+        await calls_of(raft).leadership(raft.metrics().term).append(data)
 
     with suppress(RaftifyError):
         await leader.call(lambda _: append())
@@ -138,7 +135,7 @@ async def test_the_responses_to_a_client_are_data(
 ) -> None:
     node, service = await cluster.leader(), ForgedResponses()
     assert node.facade is not None
-    node.facade.extension.serve(Service(request=service.request, start_query=service.start_query))
+    calls_of(node.facade).serve(Service(request=service.request, start_query=service.start_query))
     assert isinstance(node.machine, Journal)
     node.machine.program_names = ("class Bank",)
     caller = SimulatedClient(Bank, cluster)

@@ -9,10 +9,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from addons.objects.tests.support.states import Bank, Members, replicated
 from raftify.errors import DeadlineExceeded, OutcomeUnknown, QuotaExceeded, StorageFull
 from raftify.testing.simulation import SimulatedNode
 from tests.support.simulation import FEW_HEARTBEATS
-from addons.objects.tests.support.states import Bank, Members, replicated
 
 
 def fill(nodes: Iterable[SimulatedNode[Any]], cause: str = "the disk is full") -> None:

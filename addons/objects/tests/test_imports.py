@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftify_objects import Client
-from raftify import Config
-from raftify_objects.state.transaction import DEFAULT_MAX_PROPOSAL_BYTES, DEFAULT_PROPOSAL_TIMEOUT
 from addons.objects.tests.imports import Imports
+from raftify import Config
+from raftify_objects import Client
+from raftify_objects.state.transaction import DEFAULT_MAX_PROPOSAL_BYTES, DEFAULT_PROPOSAL_TIMEOUT
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
 

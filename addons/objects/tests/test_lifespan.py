@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
+from addons.objects.tests.support.states import Bank
 from raftify import Config
-from raftify_objects import Node
 from raftify.errors import NodeStopped, RaftifyError, StorageLocked
+from raftify_objects import Node
 from raftify_objects.store.replica import Replica
 from tests.support.ports import free_address
 from tests.support.programs import program
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
-from addons.objects.tests.support.states import Bank
 
 pytestmark = pytest.mark.real
 
@@ -77,9 +77,11 @@ async def test_the_application_can_continue_after_a_failure(
 
 
 FAILING_SERVER = """
-import sys, fastapi, uvicorn, raftify_objects.store.replica, addons.objects.tests.support.states as bank
+import sys, fastapi, uvicorn, raftify_objects.store.replica
+import addons.objects.tests.support.states as bank
 raftify_objects.store.replica.Replica.apply = lambda *_: 1 / 0
-node = raftify_objects.Node(bank.Bank, address=sys.argv[1], cluster=sys.argv[1], data_dir=sys.argv[2])
+Node = raftify_objects.Node
+node = Node(bank.Bank, address=sys.argv[1], cluster=sys.argv[1], data_dir=sys.argv[2])
 uvicorn.run(fastapi.FastAPI(lifespan=node.lifespan), port=0)
 """
 

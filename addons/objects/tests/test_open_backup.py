@@ -15,23 +15,24 @@ from typing import Any
 
 import pytest
 
-from raftify import ConfigError
-from raftify_objects import Index
-from raftify_objects import Migration
-from raftify import QueryFailed
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import UpgradeRefused
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import index
-from raftify_objects import open_backup
-from raftify_objects import query
+from addons.objects.tests.support.states import Bank, Members, replicated
+from raftify import ConfigError, QueryFailed
 from raftify.errors import StorageCorrupted, StorageError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
+from raftify_objects import (
+    Index,
+    Migration,
+    State,
+    StoredAs,
+    Table,
+    UpgradeRefused,
+    command,
+    context,
+    index,
+    open_backup,
+    query,
+)
 from tests.support.machines import Tally
-from addons.objects.tests.support.states import Bank, Members, replicated
 
 ORDERS = 2000
 NOTE = "x" * 1000

@@ -8,14 +8,13 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Client
-from raftify_objects import Node
+from addons.objects.tests.support.states import (
+    Members,
+    SimulatedClient,
+    SimulatedMember,
+    replicated,
+)
 from raftify import Raft
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import query
 from raftify.errors import (
     PeerRejected,
     RejectEntry,
@@ -23,17 +22,12 @@ from raftify.errors import (
     StateMachineError,
     UnsupportedCommand,
 )
-from raftify_objects.store.replica import Replica
 from raftify.testing.simulation import SimulatedCluster
+from raftify_objects import Client, Node, State, StoredAs, Table, command, query
+from raftify_objects.store.replica import Replica
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.simulation import simulated
-from addons.objects.tests.support.states import (
-    Members,
-    SimulatedClient,
-    SimulatedMember,
-    replicated,
-)
 
 
 class Items(State):

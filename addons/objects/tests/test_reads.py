@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from raftify.errors import NodeStopped, Overloaded, StorageCorrupted, StorageError
+from raftify.testing.simulation.cluster import virtual_time
 from raftify_objects.leader.clocks import MemberClocks
 from raftify_objects.leader.threads import Threads
 from raftify_objects.reads import (
@@ -25,7 +26,6 @@ from raftify_objects.reads import (
 )
 from raftify_objects.store.records import Changes, Reader
 from raftify_objects.store.replica import Replica
-from raftify.testing.simulation.cluster import virtual_time
 
 
 class Thread:

@@ -10,14 +10,12 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import query
+from addons.objects.tests.support.states import Members, SimulatedClient, replicated
 from raftify.errors import DeadlineExceeded, OutcomeUnknown, ProposalDropped, is_retryable
-from raftify_objects.state.environment import ClassEnvironment
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.process import CURRENT
-from addons.objects.tests.support.states import Members, SimulatedClient, replicated
+from raftify_objects import State, command, query
+from raftify_objects.state.environment import ClassEnvironment
 
 #: Each run of the faulty code calls them.
 on_bug: list[Callable[[], None]] = []

@@ -14,19 +14,10 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from raftify_objects import CommandFailed
-from raftify import Config
-from raftify import DeadlineExceeded
-from raftify_objects import Node
-from raftify import QueryFailed
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify import export_metrics
-from raftify_objects import query
+from raftify import Config, DeadlineExceeded, QueryFailed, export_metrics
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import NodeStopped
-from raftify_objects import reads
+from raftify_objects import CommandFailed, Node, State, Table, command, query, reads
 from tests.support.ports import free_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]

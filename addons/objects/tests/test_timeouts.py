@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
 from raftify.errors import DeadlineExceeded, LocalApplyPending, NoLeader
 from raftify.testing.simulation import SimulatedNode
-from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
 
 LOADING = r"is still loading its data\. Use a longer timeout"
 

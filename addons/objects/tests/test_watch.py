@@ -13,31 +13,26 @@ from typing import Any, assert_type
 import pytest
 from msgspec import msgpack
 
-from raftify_objects import Change
-from raftify_objects import Client
-from raftify import Config
-from raftify_objects import Node
-from raftify_objects import State
-from raftify_objects import Table
-from raftify import blocking
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
+from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
+from raftify import Config, blocking
+from raftify.errors import (
+    ConfigError,
+    MalformedMessage,
+    NoLeader,
+    Overloaded,
+    RejectEntry,
+    TransportError,
+    UnsupportedCommand,
+)
+from raftify.storage.records.store import RecordStorage
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects import Change, Client, Node, State, Table, command, context, query
 from raftify_objects.errors import ChangesLost
-from raftify.errors import ConfigError
-from raftify.errors import MalformedMessage
-from raftify.errors import NoLeader
-from raftify.errors import Overloaded
-from raftify.errors import RejectEntry
-from raftify.errors import TransportError
-from raftify.errors import UnsupportedCommand
+from raftify_objects.host.extension import calls_of
 from raftify_objects.state.definition import definition_of
 from raftify_objects.store.records import ChangeEntry, Changes, Head, LoggedTransaction
 from raftify_objects.watch import history
-from raftify.storage.records.store import RecordStorage
-from raftify.testing.simulation import SimulatedNode
 from tests.support.ports import free_address
-from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
 
 
 @dataclass
@@ -428,8 +423,10 @@ async def test_a_rejected_entry_is_not_shown(members: Members) -> None:
     closed = LoggedTransaction(revision + 1, "close", Changes({b"accounts\0ann\0\0": None}))
     entry = ChangeEntry((0, 99), Head((0, 100), revision + 1), [closed], Changes())
     with pytest.raises(RejectEntry, match="another state"):
-        await leader.raft.extension.leadership(leader.raft.metrics().term).append(
-            msgpack.encode(entry)
+        await (
+            calls_of(leader.raft)
+            .leadership(leader.raft.metrics().term)
+            .append(msgpack.encode(entry))
         )
     await deposit(members, leader)
     assert await members.callers[second].run(lambda node: first_balances(node, revision, 1)) == [2]

@@ -64,15 +64,14 @@ from raftify.errors import (
 from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.node.apply.call_lock import CallLock
 from raftify.node.apply.condition import StateCondition
+from raftify.node.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.node.state import StateMachineCall
 from raftify.sessions import Rejection, SessionTable, file_header, split_snapshot
 from raftify.state_machine import (
     AbstractStateMachine,
     BinaryWriter,
-    PersistentStateMachine,
     StreamingStateMachine,
     has_default_encode,
-    service_attributes,
 )
 
 P = ParamSpec("P")
@@ -107,7 +106,7 @@ class StateMachineRunner:
 
     def __init__(self, state_machine: AbstractStateMachine, executors: Executors) -> None:
         self.state_machine = state_machine
-        self.attributes = service_attributes(state_machine)
+        self.attributes = extension_attributes(state_machine)
         #: The same object if it is a `PersistentStateMachine`, otherwise None.
         self.persistent = (
             state_machine if isinstance(state_machine, PersistentStateMachine) else None

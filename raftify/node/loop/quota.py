@@ -44,9 +44,9 @@ from raftify.core.types import EntryType, Message, MessageType
 from raftify.errors import QuotaExceeded, StorageError, StorageFull
 from raftify.node.apply.applier import EMPTY_PROPOSAL
 from raftify.node.context import NodeContext
+from raftify.node.extended_machine import PersistentStateMachine
 from raftify.node.leader_transfer import LeaderTransfer
 from raftify.peers import label_of
-from raftify.state_machine import PersistentStateMachine
 from raftify.storage.backend import UNLIMITED, StorageSpace
 from raftify.wire.records import SnapshotDescriptor, SnapshotSink
 

@@ -637,22 +637,14 @@ class _NodeView:
 class _RaftProxy:
     """Has the attributes of the node's `Raft`. Its coroutines run in the node's process."""
 
-    def __init__(
-        self, node: SimulatedNode, select: Callable[[Raft], object] = lambda raft: raft
-    ) -> None:
+    def __init__(self, node: SimulatedNode) -> None:
         self._node = node
-        #: Returns the object with the attributes: the `Raft`, or its `extension`.
-        self._select = select
-
-    @property
-    def extension(self) -> _RaftProxy:
-        return _RaftProxy(self._node, lambda raft: raft.extension)
 
     def __getattr__(self, name: str) -> Any:
         node = self._node
         if node.facade is None:
             raise NodeStopped(f"{node.name} was never started")
-        value = getattr(self._select(node.facade), name)
+        value = getattr(node.facade, name)
         if not inspect.iscoroutinefunction(value):
             return value
 
@@ -660,9 +652,7 @@ class _RaftProxy:
             text = describe_call(name, args, kwargs)
             record_result = node.cluster.record_call(node.view, text)
             try:
-                result = await node.call(
-                    lambda raft: getattr(self._select(raft), name)(*args, **kwargs)
-                )
+                result = await node.call(lambda raft: getattr(raft, name)(*args, **kwargs))
             except (Exception, asyncio.CancelledError) as error:
                 record_result(type(error).__name__, str(error).encode())
                 raise

@@ -22,9 +22,10 @@ from raftify.errors import (
     StorageFull,
 )
 from raftify.node.apply.runner import StateMachineRunner
-from raftify_objects.store.replica import Replica
+from raftify.node.extended_machine import PersistentStateMachine
 from raftify.sessions import OPEN_ENTRY, SessionTable
-from raftify.state_machine import BinaryWriter, PersistentStateMachine, StreamingStateMachine
+from raftify.state_machine import BinaryWriter, StreamingStateMachine
+from raftify_objects.store.replica import Replica
 from tests.support.machines import PlainTally, Tally
 
 

@@ -15,6 +15,7 @@ from raftify.core.types import Message
 from raftify.errors import OutcomeUnknown, QuotaExceeded, StorageError, StorageFull
 from raftify.sessions import RESERVE_HEADER
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify_objects.host.extension import calls_of
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
 from tests.support.simulation import FEW_HEARTBEATS, simulated, tally
@@ -300,7 +301,7 @@ async def test_the_leader_s_program_can_use_a_part_of_the_reserve(
     cluster: SimulatedCluster, sizes: tuple[int, ...]
 ) -> None:
     one, two, three = await start(cluster, *sizes)
-    leadership = one.raft.extension.leadership(one.raft.metrics().term)
+    leadership = calls_of(one.raft).leadership(one.raft.metrics().term)
     await asyncio.sleep(0.5)  # for the reports of the followers
     with pytest.raises(QuotaExceeded):
         await leadership.append(b"x" * (leadership.available_bytes + 1))

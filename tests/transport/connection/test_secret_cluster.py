@@ -10,14 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify_objects import Client
-from raftify import Config
-from raftify import MemStorage
-from raftify import Raft
-from raftify_objects import State
-from raftify import TlsConfig
-from raftify_objects import command
-from raftify import create_client
+from raftify import Config, MemStorage, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_OK, main
 from raftify.config.secret import HOLDER_NAME, generate_secret
 from raftify.core.types import Message, MessageType
@@ -27,8 +20,9 @@ from raftify.errors import (
     PeerUnreachable,
     PermissionDenied,
 )
-from raftify_objects.server.node import ServedNode
 from raftify.transport.connection.authority import issue_from_secret
+from raftify_objects import Client, State, command
+from raftify_objects.server.node import ServedNode
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address

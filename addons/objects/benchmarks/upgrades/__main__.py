@@ -7,8 +7,8 @@ import asyncio
 import sys
 from pathlib import Path
 
-from benchmarks.driver import RESULTS, Cluster, InvalidRun, Program
 from addons.objects.benchmarks.upgrades.node import TIMEOUT
+from benchmarks.driver import RESULTS, Cluster, InvalidRun, Program
 
 _OLD = Program((sys.executable, "-m", "addons.objects.benchmarks.upgrades.node", "old"))
 _NEW = Program((sys.executable, "-m", "addons.objects.benchmarks.upgrades.node", "new"))

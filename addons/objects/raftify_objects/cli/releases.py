@@ -1,8 +1,8 @@
 """Derives the releases of a `State` class, and the next upgrade, from the reports of the members.
 
 Only a member knows what its release will do with the stored data, and only the status sees all
-members. So each member reports its plan as counts (`raftify_objects/leader/shapes.py`), and this module
-compares them. For example, two of three voters have version 2, and report that they convert
+members. So each member reports its plan as counts (`raftify_objects/leader/shapes.py`), and this
+module compares them. For example, two of three voters have version 2, and report that they convert
 `prices`. The third one has the stored shape. The status then says that its restart converts
 `prices`, with no way back.
 

@@ -1,7 +1,5 @@
 """Further gRPC services on the client port of a node, such as the calls with JSON.
 
-Provisional: a minor release can change this module.
-
 `ServiceCalls.services` returns the `GrpcRouter`, whose `serve` adds methods. They have the TLS
 settings, roles and limits of the node. `decode_protobuf` decodes a request, with a limit for its
 fields.

@@ -46,8 +46,8 @@ from raftify.errors import StorageCorrupted, StorageError
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
+from raftify.node.extended_machine import PersistentStateMachine
 from raftify.node.leader_transfer import LeaderTransfer
-from raftify.state_machine import PersistentStateMachine
 
 #: The fields of `Checkpoint`.
 _CHECKPOINT: Final = Struct("<16sQQQQ")
@@ -152,15 +152,11 @@ class PersistentState:
     async def _resume(
         self, machine: PersistentStateMachine, checkpoint: Checkpoint, sessions: bytes
     ) -> None:
-        """Open the files, and let the core and the applier continue after `checkpoint`."""
-        index = checkpoint.applied
+        """Restore the sessions, and open the files."""
         await self._runner.restore_only_sessions(BytesIO(sessions))
         self._is_open = True
-        machine.entry_index = index
+        machine.entry_index = checkpoint.applied
         await self._runner.call("resume", machine.resume)
-        self._context.raw.resume_applied(index)
-        self._applier.resume(index)
-        self._state.conf_applied_index = index
 
     def on_tick(self) -> None:
         """Wake the applier for damaged files. Transfer the leadership if this node cannot lead.

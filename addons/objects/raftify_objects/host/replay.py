@@ -16,8 +16,6 @@ Invariants:
 - A directory is applied up to its stored commit index, because a leader can replace later entries.
   A backup is applied up to its last entry, as by `restore`.
 - The state machine gets no data of a backup before the whole file is verified.
-
-Provisional: a minor release can change this module.
 """
 
 from __future__ import annotations
@@ -33,8 +31,8 @@ from raftify.callers import SESSION_PREFIX
 from raftify.core.types import Entry
 from raftify.errors import Compacted, ConfigError, RejectEntry, SnapshotOutOfDate, StorageCorrupted
 from raftify.node.apply.applier import state_machine_payload
+from raftify.node.extended_machine import PersistentStateMachine
 from raftify.sessions import SessionTable, split_snapshot
-from raftify.state_machine import PersistentStateMachine
 from raftify.storage import LogReader
 from raftify.storage.history.backup_file import check_backup_argument, read_backup
 from raftify.wire.records import SnapshotDescriptor

@@ -1,4 +1,4 @@
-"""`Raft.extension`: the calls for a program that computes its entries on the leader.
+"""`ServiceCalls`: the calls for a program that computes its entries on the leader.
 
 Each member calls `serve` with its `Service`. `request` on any member then reaches the handler on
 the leader, which appends entries through a `Leadership`. These entries have a header that no client
@@ -10,28 +10,34 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
-from typing import Any
 
 from raftify.api.arguments import check_term
-from raftify.api.node import RaftNode
 from raftify.callers import Caller
-from raftify_objects.host.service import Service
 from raftify.client.payloads import payload
 from raftify.errors import ConfigError, RaftifyError, is_retryable
 from raftify.errors.arguments import check_bool, seconds, short_repr
+from raftify.node.extension import NodeParts
 from raftify.sessions import LEADER_HEADER, RESERVE_HEADER
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.incoming.services import GrpcRouter
+from raftify_objects.host.position_check import PositionCheck
+from raftify_objects.host.service import Service
+from raftify_objects.host.service_host import ServiceHost
 
 
 class Leadership:
-    """This node as the leader of one term; see `ServiceCalls.leadership`. Use it on the event loop.
+    """This node as the leader of one term; see `ServiceCalls.leadership`.
 
-    Provisional: a minor release can change this class.
+    Use it on the event loop.
     """
 
-    def __init__(self, node: RaftNode[Any], term: int) -> None:
+    def __init__(
+        self, node: NodeParts, host: ServiceHost, positions: PositionCheck, term: int
+    ) -> None:
         self._node = node
+        self._state = node.context.state
+        self._host = host
+        self._positions = positions
         #: The term in which `append` works.
         self.term = term
 
@@ -52,7 +58,7 @@ class Leadership:
             ConfigError: an argument is invalid.
         """
         header = RESERVE_HEADER if check_bool("use_reserve", use_reserve) else LEADER_HEADER
-        loop = self._node.state.check_loop()
+        loop = self._state.check_loop()
         queue = self._node.context.queue
         return queue.put_proposal(header + payload(data), loop, float("inf"), self.term)
 
@@ -71,7 +77,7 @@ class Leadership:
 
         This node's state may be wrong then, so compute no entry on it.
         """
-        return self._node.positions.is_confirmed
+        return self._positions.is_confirmed
 
     def check_space(self) -> None:
         """Raise QuotaExceeded if this leader or a quorum has no space for any entry.
@@ -88,13 +94,13 @@ class Leadership:
         During `Service.stop`, the stop does not count.
         """
         node = self._node
-        is_stopping = node.state.is_quitting and not node.service.is_stopping
+        is_stopping = self._state.is_quitting and not self._host.is_stopping
         return bool(node.context.raw.lead_transferee) or is_stopping
 
     @property
     def is_stopping(self) -> bool:
         """True from the call of `Raft.quit` on, also after the transfer that begins a stop."""
-        return self._node.state.is_quitting
+        return self._state.is_quitting
 
     async def wait_until_not_transferring(self) -> None:
         """Wait until the transfer has succeeded or failed, which takes an election timeout at most.
@@ -102,7 +108,7 @@ class Leadership:
         Raises:
             NodeStopped: the node has stopped.
         """
-        await self._node.state.wait_forever_until(lambda: not self.is_transferring)
+        await self._state.wait_forever_until(lambda: not self.is_transferring)
 
     async def transfer(self, among: Collection[int]) -> None:
         """Try once to transfer leadership to the best voter in `among`; see `Raft.transfer_leader`.
@@ -115,8 +121,8 @@ class Leadership:
         """
         if not isinstance(among, Collection) or not all(type(i) is int for i in among):
             raise ConfigError(f"among must be a collection of node ids, not {short_repr(among)}")
-        self._node.state.check_loop()
-        if self._node.state.term == self.term:
+        self._state.check_loop()
+        if self._state.term == self.term:
             await self._node.transfer.transfer_to_best(among=among)
 
     def versions(self) -> dict[int, bytes]:
@@ -127,19 +133,19 @@ class Leadership:
         So a new leader does not overlook a member that it has not heard from yet.
         """
         activity = self._node.context.activity
-        members = sorted(self._node.state.membership.member_ids() - activity.stopping)
+        members = sorted(self._state.membership.member_ids() - activity.stopping)
         versions = {i: activity.version_of(i) for i in members if not activity.is_inactive(i)}
         return {i: version for i, version in versions.items() if version is not None}
 
 
 class ServiceCalls:
-    """The calls of a node that work with a `Service`. `Raft.extension` returns this object.
+    """The calls of a node that work with a `Service`. `calls_of` returns this object."""
 
-    Provisional: a minor release can change this class.
-    """
-
-    def __init__(self, node: RaftNode[Any]) -> None:
+    def __init__(self, node: NodeParts, host: ServiceHost, positions: PositionCheck) -> None:
         self._node = node
+        self._state = node.context.state
+        self._host = host
+        self._positions = positions
 
     def serve(self, service: Service) -> None:
         """Let the handlers of `service` answer requests, queries and streams on this node.
@@ -152,7 +158,7 @@ class ServiceCalls:
         """
         if not isinstance(service, Service):
             raise ConfigError(f"service must be a Service, not {short_repr(service)}")
-        self._node.service.serve(service)
+        self._host.serve(service)
 
     async def request(
         self, data: bytes, *, timeout: float | None = None, caller: Caller | None = None
@@ -175,18 +181,18 @@ class ServiceCalls:
         """
         wanted = data if type(data) is bytes else payload(data, "a request")
         node = self._node
-        timeout = seconds(timeout, node.config.proposal_timeout)
-        loop = node.state.check_loop()
+        timeout = seconds(timeout, node.context.config.proposal_timeout)
+        loop = self._state.check_loop()
         with node.context.latencies.write.measure():
             if caller is not None:
                 return await self._request_for(caller, wanted, timeout)
             last_error = None
-            if node.state.is_leader:
+            if self._state.is_leader:
                 # A leader makes its first attempt directly. This saves the closure and the
                 # coroutine of `leader.call`, which repeats the request after a retryable error.
                 deadline = loop.time() + timeout
                 try:
-                    return await node.service.request(wanted, timeout=timeout)
+                    return await self._host.request(wanted, timeout=timeout)
                 except RaftifyError as error:
                     if not is_retryable(error):
                         raise
@@ -220,7 +226,7 @@ class ServiceCalls:
         Returns:
             None until this process has measured the clocks of enough voters.
         """
-        self._node.state.check_loop()
+        self._state.check_loop()
         return self._node.context.majority_clock()
 
     def leadership(self, term: int) -> Leadership:
@@ -229,7 +235,7 @@ class ServiceCalls:
         Raises:
             ConfigError: `term` is not a term.
         """
-        return Leadership(self._node, check_term(term))
+        return Leadership(self._node, self._host, self._positions, check_term(term))
 
     def services(self) -> GrpcRouter:
         """Return the object that serves further gRPC methods on this node's client port.

@@ -54,11 +54,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from raftify.callers import Caller
-from raftify_objects.host.service import Service
-from raftify_objects.host.service import StartQuery
-from raftify_objects.host.service import StartRequest
-from raftify.callers import response_bytes
+from raftify.callers import Caller, response_bytes
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -72,11 +68,12 @@ from raftify.errors import (
     RaftifyError,
     UnsupportedCommand,
 )
-from raftify.node.apply.queries import Query, machine_queries
+from raftify.node.apply.queries import AnswerQueries, Query
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
 from raftify.state_machine import AbstractStateMachine
 from raftify.wire.records import StreamPart
+from raftify_objects.host.service import Service, StartQuery, StartRequest
 
 #: Seconds after the start of the node in which its program can still be about to call `serve`.
 _START_SECONDS: Final = 1.0
@@ -124,19 +121,23 @@ class _Stream:
 class ServiceHost:
     """Calls the handlers of the `Service`, and enforces the deadlines and the limits."""
 
-    def __init__(self, context: NodeContext, runner: StateMachineRunner) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        answer: AnswerQueries,
+        own_program: Caller,
+    ) -> None:
         self._context = context
         self._state = context.state
-        self._config = config = context.config
+        self._config = context.config
         self._service: Service | None = None
         self._condition = runner.condition
         #: Answers all queries of this node. `serve` can replace it.
-        self._answer = machine_queries(runner, context.background)
+        self._answer = answer
         self._has_machine_query = type(runner.state_machine).query is not AbstractStateMachine.query
-        has_certificate = config.tls is not None and config.tls.node_name
-        name = context.state.name if has_certificate else ""
         #: The `Caller` for the requests that this node's program makes.
-        self.own_program = Caller(name, is_administrator=True)
+        self._own_program = own_program
         #: True until `serve` is called, or until `_START_SECONDS` after the first tick.
         self._is_starting = True
         self._first_tick: float | None = None
@@ -237,7 +238,7 @@ class ServiceHost:
             return ProposalDropped(f"{self._state.label} is starting, and has no service yet")
         return UnsupportedCommand(
             f"the program of {self._state.label} has no service for this call: it runs a plain "
-            "state machine. Check the addresses, or call `raft.extension.serve` there"
+            "state machine. Check the addresses"
         )
 
     def _failure(self, method: str, kind: type[RaftifyError], error: Exception) -> RaftifyError:
@@ -265,7 +266,7 @@ class ServiceHost:
         size = len(data)
         share = self._shares[caller, size <= _SMALL_BYTES]
         try:
-            future = self._admit(size, share)(data, caller or self.own_program, deadline)
+            future = self._admit(size, share)(data, caller or self._own_program, deadline)
             if not isinstance(future, asyncio.Future) or isinstance(future, asyncio.Task):
                 future = self._future_of(future)
         except Exception as error:  # noqa: BLE001 - passed to the caller

@@ -6,15 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from decimal import Decimal
 
-from raftify_objects import Index
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import each
-from raftify_objects import index
+from raftify_objects import Index, Migration, State, StoredAs, Table, command, context, each, index
 
 
 @dataclass

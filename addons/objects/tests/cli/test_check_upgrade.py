@@ -13,14 +13,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from addons.objects.tests.cli.shops import First
 from raftify import Config, blocking
 from raftify.cli.main import main
-from raftify_objects.cli.upgrade import check_upgrade, trial
 from raftify.config.secret import generate_secret
 from raftify.errors import ConfigError
-from raftify_objects.state import context
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
-from addons.objects.tests.cli.shops import First
+from raftify_objects.cli.upgrade import check_upgrade, trial
+from raftify_objects.state import context
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 

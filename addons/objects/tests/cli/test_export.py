@@ -21,18 +21,13 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel, ConfigDict, SecretStr
 
-from raftify_objects import Locks
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import each
-from raftify_objects.cli.export import command, database
-from raftify.cli.main import main
-from raftify_objects.store.records import Changes
-from raftify_objects.store.replica import Replica
 from addons.objects.tests.support.states import Site, replace_records
 from addons.objects.tests.support.values.samples import EXACT
+from raftify.cli.main import main
+from raftify_objects import Locks, Migration, State, StoredAs, Table, each
+from raftify_objects.cli.export import command, database
+from raftify_objects.store.records import Changes
+from raftify_objects.store.replica import Replica
 
 Ask = Callable[[str], list[Any]]
 

@@ -13,33 +13,23 @@ from unittest.mock import AsyncMock
 import pytest
 from prometheus_client import CollectorRegistry
 
-from raftify import Config
-from raftify_objects import Cron
-from raftify_objects import EffectFailure
-from raftify_objects import Node
-from raftify import Raft
-from raftify_objects import State
-from raftify import TlsConfig
-from raftify_objects import command
-from raftify_objects import context
-from raftify import create_client
-from raftify_objects import effect
-from raftify import export_metrics
+from addons.objects.tests.support.states import stored_job
+from raftify import Config, Raft, TlsConfig, create_client, export_metrics
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
+from raftify.errors import PermissionDenied, RaftifyError
+from raftify.transport.connection.authority import Authority
+from raftify_objects import Cron, EffectFailure, Node, State, command, context, effect
 from raftify_objects.cli.jobs import _described, _print_job
 from raftify_objects.cli.tables import query_pages
-from raftify.errors import PermissionDenied, RaftifyError
 from raftify_objects.jobs.operation import operate_request
 from raftify_objects.jobs.steps import Survived
 from raftify_objects.store.jobs import JobRecord, Jobs, JobState, Pauses
 from raftify_objects.store.pages import PageRequest
-from raftify.transport.connection.authority import Authority
 from tests.support.cli_process import CliProcess
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
-from addons.objects.tests.support.states import stored_job
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 

@@ -12,13 +12,9 @@ from pathlib import Path
 import pytest
 from msgspec import msgpack, structs
 
-from raftify import Config
-from raftify_objects import Node
-from raftify import QueryFailed
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
+from raftify import Config, QueryFailed
 from raftify.cli.main import main
+from raftify_objects import Node, State, Table, command
 from raftify_objects.prefixes import PAGE_PREFIX
 from raftify_objects.shapes.shape import Shape
 from raftify_objects.store.memory import MemoryRecords

@@ -11,9 +11,9 @@ import pytest
 
 from addons.objects.examples.booking import web as booking
 from addons.objects.examples.booking.theater import SEATS, Theater
-from raftify_objects import ChangesLost
-from raftify.client.client import MAX_STREAMS_PER_MEMBER
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated
+from raftify.client.client import MAX_STREAMS_PER_MEMBER
+from raftify_objects import ChangesLost
 
 #: More than one client can have watches on a cluster of one member.
 BROWSERS = MAX_STREAMS_PER_MEMBER + 50

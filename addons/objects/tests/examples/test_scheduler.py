@@ -1,4 +1,4 @@
-"""addons/objects/examples/scheduler.py: one of three processes runs the jobs, also after that one is killed."""
+"""examples/scheduler.py: one of three processes runs the jobs, also after that one is killed."""
 
 from __future__ import annotations
 

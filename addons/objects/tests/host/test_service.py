@@ -8,7 +8,9 @@ from typing import Any, cast
 
 import pytest
 
+from addons.objects.tests.support.service import Journal, JournalService, request_on
 from raftify import Raft
+from raftify.callers import Caller
 from raftify.concurrency.tasks import settle
 from raftify.errors import (
     ConfigError,
@@ -26,10 +28,9 @@ from raftify.errors import (
     UnsupportedCommand,
     is_retryable,
 )
-from raftify.callers import Caller
-from raftify_objects.host.service import Service
 from raftify.testing.simulation import SimulatedCluster
-from addons.objects.tests.support.service import Journal, JournalService
+from raftify_objects.host.extension import calls_of
+from raftify_objects.host.service import Service
 from tests.support.simulation import follower, simulated
 
 
@@ -53,8 +54,8 @@ async def test_a_request_reaches_the_leader_from_each_caller(cluster: SimulatedC
     services, leader = serve_all(cluster), await cluster.leader()
     other = await follower(cluster)
     other.apply_latency = 0.5
-    assert await leader.raft.extension.request(b"a") == b"1"
-    assert await other.raft.extension.request(b"b") == b"2"
+    assert await request_on(leader, b"a") == b"1"
+    assert await request_on(other, b"b") == b"2"
     assert journal(other.raft) == [b"A", b"B"]
     async with cluster.client() as client:
         assert await client.request(b"c") == b"3"
@@ -69,7 +70,7 @@ async def test_an_error_keeps_its_class(cluster: SimulatedCluster, kind: type[Ex
     services, leader = serve_all(cluster), await cluster.leader()
     services[leader.raft.get_id()].errors = [NotLeader(), LeaderTransferring(), kind("reason")]
     with pytest.raises(kind, match="reason"):
-        await (await follower(cluster)).raft.extension.request(b"a")
+        await request_on((await follower(cluster)), b"a")
 
 
 @simulated(machine=Journal)
@@ -101,7 +102,7 @@ async def test_a_result_that_is_not_bytes_fails_alone(
         future.set_result(results[data])
 
     raft = (await cluster.leader()).raft
-    raft.extension.serve(Service(start_query=start_query, stream=stream))
+    calls_of(raft).serve(Service(start_query=start_query, stream=stream))
     message = f"{type(wrong).__name__}, not bytes"
     async with cluster.client() as client:
         for caller in (raft, client):
@@ -123,7 +124,7 @@ async def test_a_failing_query_does_not_flood_the_log(
 ) -> None:
     node, logged = await cluster.leader(), list[str]()
     monkeypatch.setattr(
-        node.runtime.service._context.logger,
+        calls_of(node.raft)._host._context.logger,
         "error",
         lambda *_, exc_info: logged.append(str(exc_info)),
     )
@@ -162,7 +163,7 @@ async def test_a_node_without_a_service_says_so(cluster: SimulatedCluster) -> No
 
 @simulated(1, machine=Echo)
 async def test_each_handler_is_optional(cluster: SimulatedCluster) -> None:
-    (await cluster.leader()).raft.extension.serve(Service())
+    calls_of((await cluster.leader()).raft).serve(Service())
     async with cluster.client() as client:
         assert await client.query(b"?") == b"?"
         with pytest.raises(UnsupportedCommand, match="has no `request`"):
@@ -181,7 +182,7 @@ def test_a_handler_that_could_not_answer_is_refused() -> None:
 @simulated(1, machine=Journal)
 async def test_the_end_of_a_query_reaches_its_future(cluster: SimulatedCluster) -> None:
     node, held = await cluster.leader(), list[asyncio.Future[bytes]]()
-    node.raft.extension.serve(Service(start_query=lambda _, future: held.append(future)))
+    calls_of(node.raft).serve(Service(start_query=lambda _, future: held.append(future)))
     with pytest.raises(DeadlineExceeded):
         await node.raft.query(b"", timeout=1)
     cancelled, stopped = (asyncio.create_task(node.raft.query(b"")) for _ in range(2))
@@ -197,7 +198,7 @@ async def test_the_end_of_a_query_reaches_its_future(cluster: SimulatedCluster) 
 @simulated(1, machine=Journal)
 async def test_no_query_starts_while_the_state_is_wrong(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
-    node.raft.extension.serve(Service(start_query=lambda _, future: future.set_result(b"read")))
+    calls_of(node.raft).serve(Service(start_query=lambda _, future: future.set_result(b"read")))
     condition = node.runtime._runner.condition
     condition.differ_from_leader()
     waiting = asyncio.create_task(node.raft.query(b"", timeout=5))
@@ -214,12 +215,12 @@ async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster
     raft, service = node.raft, JournalService(node.raft)
     service.is_holding = True
     with pytest.raises(ProposalTooLarge):
-        await raft.extension.request(bytes(5 << 20))
+        await calls_of(raft).request(bytes(5 << 20))
     for sizes in ([1, 1, 1], [1 << 20, 1]):
-        calls = [raft.extension.request(bytes(size), timeout=1) for size in sizes]
+        calls = [calls_of(raft).request(bytes(size), timeout=1) for size in sizes]
         *held, last = map(type, await asyncio.gather(*calls, return_exceptions=True))
         assert (set(held), last) == ({DeadlineExceeded}, Overloaded)
-    cancelled, stopped = (asyncio.create_task(raft.extension.request(b"")) for _ in range(2))
+    cancelled, stopped = (asyncio.create_task(calls_of(raft).request(b"")) for _ in range(2))
     await cluster.until(lambda: len(service.held) == 5)
     await settle(cancelled)
     assert sorted(future.cancelled() for future in service.held[3:]) == [False, True]
@@ -241,8 +242,8 @@ async def test_a_flood_of_requests_leaves_room_for_a_small_one_of_another_progra
     service.is_holding = True
     async with cluster.client() as faulty, cluster.client() as healthy:
         senders: dict[str, Any] = {
-            "leader": leader.raft.extension,
-            "follower": other.raft.extension,
+            "leader": calls_of(leader.raft),
+            "follower": calls_of(other.raft),
             "client": faulty,
         }
         calls = [senders[flooder].request(bytes(size), timeout=5) for _ in range(70)]
@@ -271,20 +272,20 @@ async def test_a_request_can_be_a_task_or_a_coroutine(
         finally:
             ended.append(data)
 
-    raft.extension.serve(Service(request=lambda data, *_: start(answer(data))))
+    calls_of(raft).serve(Service(request=lambda data, *_: start(answer(data))))
     with pytest.raises(DeadlineExceeded):
-        await raft.extension.request(b"60", timeout=1)
+        await calls_of(raft).request(b"60", timeout=1)
     with pytest.raises(OutcomeUnknown, match="`request` of the service failed"):
-        await raft.extension.request(b"x")
+        await calls_of(raft).request(b"x")
     with pytest.raises(OutcomeUnknown, match="`request` of the service failed"):
-        await raft.extension.request(b"0")
-    assert await raft.extension.request(b"1") == b"1"
+        await calls_of(raft).request(b"0")
+    assert await calls_of(raft).request(b"1") == b"1"
     assert ended == [b"60", b"x", b"0", b"1"]
 
 
 @simulated(1, machine=Journal)
 async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
-    leadership, text = (await cluster.leader()).raft.extension.leadership(1), cast("Any", "text")
+    leadership, text = calls_of((await cluster.leader()).raft).leadership(1), cast("Any", "text")
     for data, use_reserve in ((text, False), (b"", text)):
         with pytest.raises(ConfigError):
             await leadership.append(data, use_reserve=use_reserve)
@@ -296,8 +297,8 @@ async def test_only_the_leader_of_the_term_appends(cluster: SimulatedCluster) ->
     term = leader.raft.metrics().term
     for raft, wrong in ((other.raft, term), (leader.raft, term + 1)):
         with pytest.raises(NotLeader):
-            await raft.extension.leadership(wrong).append(b"x")
-    leadership = leader.raft.extension.leadership(term)
+            await calls_of(raft).leadership(wrong).append(b"x")
+    leadership = calls_of(leader.raft).leadership(term)
     assert list(await asyncio.gather(*map(leadership.append, (b"a", b"b")))) == [b"1", b"2"]
     cluster.network.isolate(leader.name)
     with pytest.raises(OutcomeUnknown, match="lost leadership"):
@@ -307,7 +308,7 @@ async def test_only_the_leader_of_the_term_appends(cluster: SimulatedCluster) ->
 @simulated(machine=Journal)
 async def test_the_program_sees_a_transfer_and_its_end(cluster: SimulatedCluster) -> None:
     raft, other = (await cluster.leader()).raft, await follower(cluster)
-    leadership = raft.extension.leadership(raft.metrics().term)
+    leadership = calls_of(raft).leadership(raft.metrics().term)
     cluster.network.isolate(other.name)
     transfer = asyncio.create_task(raft.transfer_leader(other.raft.get_id()))
     await raft.wait().until(lambda _: leadership.is_transferring)
@@ -321,10 +322,10 @@ async def test_the_program_limits_the_targets_of_a_transfer(cluster: SimulatedCl
     first, _, third = cluster.running()
     term = first.raft.metrics().term
     with pytest.raises(ConfigError, match="collection of node ids"):
-        await first.call(lambda raft: raft.extension.leadership(term).transfer(2))  # type: ignore[arg-type]  # invalid
-    await first.call(lambda raft: raft.extension.leadership(term + 1).transfer([2, 3]))
+        await first.call(lambda raft: calls_of(raft).leadership(term).transfer(2))  # type: ignore[arg-type]  # invalid
+    await first.call(lambda raft: calls_of(raft).leadership(term + 1).transfer([2, 3]))
     assert first.leads
-    await first.call(lambda raft: raft.extension.leadership(term).transfer([3, 9]))
+    await first.call(lambda raft: calls_of(raft).leadership(term).transfer([3, 9]))
     assert third.leads
 
 
@@ -337,7 +338,7 @@ async def test_the_leader_knows_the_versions_and_prefers_its_own(
     leader = await cluster.leader()
     upgraded, same = (node for node in cluster.running() if node is not leader)
     old = {node.raft.get_id(): b"\xff old" for node in (leader, same)}
-    leadership = leader.raft.extension.leadership(leader.raft.metrics().term)
+    leadership = calls_of(leader.raft).leadership(leader.raft.metrics().term)
     await upgraded.stop()
     await asyncio.sleep(0.1)
     assert leadership.versions() == old
@@ -398,7 +399,7 @@ async def test_a_stream_ends_before_the_transport_stops(cluster: SimulatedCluste
     service = JournalService(node.raft)
     reading = asyncio.create_task(node.runtime.api.read_stream("", b"0", timeout=100))
     await cluster.until(lambda: service.open_streams == 1)
-    node.runtime.service.close()
+    calls_of(node.raft)._host.close()
     with pytest.raises(NodeStopped):
         await reading
 
@@ -453,7 +454,7 @@ async def test_unread_messages_have_a_limit(
     service, read = JournalService(node.raft), node.runtime.api.read_stream
     parts = [await read("", b"0", timeout=0.01) for _ in range(5)]
     waiting = asyncio.create_task(read("", b"0", timeout=10))
-    await node.raft.extension.request(b"a" * 1000)
+    await request_on(node, b"a" * 1000)
     assert (await waiting).message == b"A" * 1000
     await cluster.until(lambda: service.open_streams == 3)
     for part in parts[3:]:  # the streams that have been idle the longest are closed

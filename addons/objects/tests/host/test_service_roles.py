@@ -12,25 +12,20 @@ from typing import Any
 
 import pytest
 
-from raftify import Config
-from raftify_objects import Node
-from raftify import Raft
-from raftify import Session
-from raftify_objects import State
-from raftify import TlsConfig
-from raftify_objects import command
-from raftify.callers import REQUEST, SESSION_PREFIX
+from addons.objects.tests.support.service import Journal, JournalService
+from raftify import Config, Raft, Session, TlsConfig
+from raftify.callers import REQUEST, SESSION_PREFIX, Caller
 from raftify.errors import PermissionDenied, SessionExpired
-from raftify.callers import Caller
-from raftify_objects.state.definition import definition_of
 from raftify.sessions import OPEN_ENTRY, with_owner
 from raftify.transport import RemoteNode, connect
 from raftify.transport.connection.authority import Authority
 from raftify.transport.protocol.rpcs import PROPOSE
 from raftify.wire import raft_service_pb2 as pb
+from raftify_objects import Node, State, command
+from raftify_objects.host.extension import calls_of
+from raftify_objects.state.definition import definition_of
 from tests.support.machines import Tally
 from tests.support.ports import free_address
-from addons.objects.tests.support.service import Journal, JournalService
 
 pytestmark = pytest.mark.real
 
@@ -141,7 +136,7 @@ async def test_a_session_belongs_to_the_name_in_the_certificate(tmp_path: Path, 
 
         # The session of a node stays valid whether the node leads or not.
         raft = rafts[0]
-        own = Session(raft.extension.request, 20) if kind == "objects" else raft.session()
+        own = Session(calls_of(raft).request, 20) if kind == "objects" else raft.session()
         await own.propose(call)
         session = own._id
         for member in rafts:

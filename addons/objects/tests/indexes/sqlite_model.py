@@ -20,16 +20,10 @@ from enum import Enum
 from random import Random
 from typing import Annotated, Any, NamedTuple
 
-from raftify_objects import Index
-from raftify_objects import Matches
-from raftify_objects import NotUnique
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import index
-from raftify_objects.errors import UpgradeRefused
+from addons.objects.tests.stores import CONTEXT, Records
 from raftify.errors import Upgrading
+from raftify_objects import Index, Matches, NotUnique, State, StoredAs, Table, command, index
+from raftify_objects.errors import UpgradeRefused
 from raftify_objects.shapes.shape import Shape
 from raftify_objects.state.definition import Definition, definition_of
 from raftify_objects.state.tables.index_catalog import ENTRIES, prefix_of_entries
@@ -37,7 +31,6 @@ from raftify_objects.state.transaction import run_command, run_function
 from raftify_objects.store.records import SHAPE, after_prefix
 from raftify_objects.upgrades.passes import StepLimits
 from raftify_objects.upgrades.steps import Upgrade
-from addons.objects.tests.stores import CONTEXT, Records
 
 #: The functions that `Bare.script` runs. It takes the last one.
 _SCRIPTS: list[Callable[[Any], None]] = []

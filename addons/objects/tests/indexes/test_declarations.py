@@ -13,11 +13,7 @@ import pytest
 from pydantic import BaseModel
 
 from raftify import ConfigError
-from raftify_objects import Index
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import index
+from raftify_objects import Index, State, StoredAs, Table, index
 from raftify_objects.shapes.shape import Catalog
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.tables.index_catalog import next_catalog

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftify_objects.state.tables import indexed_table
 from addons.objects.tests.indexes.sqlite_model import Model
+from raftify_objects.state.tables import indexed_table
 
 
 @pytest.mark.parametrize("seed", range(6))

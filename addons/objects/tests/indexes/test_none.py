@@ -7,10 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Index
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import index
+from raftify_objects import Index, State, Table, index
 
 
 @dataclass

@@ -13,21 +13,14 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify import ConfigError
-from raftify_objects import Index
-from raftify_objects import NotUnique
-from raftify import QueryFailed
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import index
+from addons.objects.tests.stores import Scripted, Store
+from raftify import ConfigError, QueryFailed
+from raftify_objects import CommandFailed, Index, NotUnique, Table, command, context, index
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.tables import indexed_table
 from raftify_objects.state.tables.index_catalog import ENTRIES
 from raftify_objects.store.records import Changes
 from raftify_objects.testing import Clock
-from addons.objects.tests.stores import Scripted, Store
 
 
 class Role(Enum):

@@ -9,29 +9,30 @@ from typing import Any
 
 import pytest
 
+from addons.objects.tests.stores import CONTEXT, Scripted, Store
+from addons.objects.tests.support.states import Members, all_records, replicated
 from raftify import ConfigError
-from raftify_objects import Index
-from raftify_objects import Migration
-from raftify_objects import NotUnique
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import each
-from raftify_objects import index
-from raftify_objects import query
-from raftify_objects.errors import UpgradeRefused
 from raftify.errors import Upgrading
+from raftify.testing import CheckFailed
+from raftify_objects import (
+    Index,
+    Migration,
+    NotUnique,
+    StoredAs,
+    Table,
+    command,
+    each,
+    index,
+    query,
+)
+from raftify_objects.errors import UpgradeRefused
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.tables.index_catalog import ENTRIES
 from raftify_objects.store.records import PROGRESS, after_prefix
+from raftify_objects.testing import check_releases, record_release
 from raftify_objects.upgrades import steps
 from raftify_objects.upgrades.passes import StepLimits
 from raftify_objects.upgrades.steps import Step, Upgrade
-from raftify.testing import CheckFailed
-from raftify_objects.testing import check_releases
-from raftify_objects.testing import record_release
-from addons.objects.tests.stores import CONTEXT, Scripted, Store
-from addons.objects.tests.support.states import Members, all_records, replicated
 
 
 @dataclass

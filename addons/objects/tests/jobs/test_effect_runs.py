@@ -13,18 +13,12 @@ from typing import Any
 
 import pytest
 
-from raftify import Config
-from raftify_objects import EffectFailure
-from raftify_objects import State
-from raftify_objects import Table
-from raftify import blocking
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
+from addons.objects.tests.support.states import Members, replicated, set_wall_clock
+from raftify import Config, blocking
 from raftify.wire.problem import ProblemKind
+from raftify_objects import EffectFailure, State, Table, command, context, effect
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
-from addons.objects.tests.support.states import Members, replicated, set_wall_clock
 
 #: The keys of the runs that have begun, and of those that were cancelled.
 begun: list[str] = []

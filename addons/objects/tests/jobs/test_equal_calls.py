@@ -16,10 +16,10 @@ from uuid import UUID, uuid4
 import pydantic
 import pytest
 
-from raftify_objects import command
-from raftify_objects.errors import KeyReused
 from addons.objects.tests.stepper import Notes, Stepper
 from addons.objects.tests.support.values.samples import BERLIN, Account, Color, Debt
+from raftify_objects import command
+from raftify_objects.errors import KeyReused
 
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 TWICE = datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN)

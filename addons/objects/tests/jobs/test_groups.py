@@ -16,14 +16,10 @@ from unittest.mock import patch
 import pytest
 from pydantic import Field
 
-from raftify_objects import Index
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import index
+from addons.objects.tests.stepper import Notes, Stepper
+from raftify_objects import Index, Table, command, context, index
 from raftify_objects.jobs.timers import sweeps
 from raftify_objects.state.transaction import StateTransaction
-from addons.objects.tests.stepper import Notes, Stepper
 
 SIZE = 12
 Action = Callable[[Any, int], object]

@@ -9,17 +9,12 @@ from datetime import timedelta
 
 import pytest
 
-from raftify_objects import Scheduled
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
+from addons.objects.tests.stepper import Notes, Stepper
+from addons.objects.tests.support.states import Members, replicated
+from raftify_objects import Scheduled, StoredAs, Table, command, context, effect
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.state.jobs.effects import EFFECTS
 from raftify_objects.store.jobs import JobState
-from addons.objects.tests.stepper import Notes, Stepper
-from addons.objects.tests.support.states import Members, replicated
 
 
 @effect

@@ -10,15 +10,11 @@ from typing import Annotated, Any
 
 import pytest
 
-from raftify_objects import Client
-from raftify_objects import StoredAs
-from raftify_objects import command
+from addons.objects.tests.stepper import Notes, Stepper
 from raftify.callers import REQUEST, SESSION_PREFIX
-from raftify_objects.errors import CommandFailed
-from raftify.errors import ConfigError
-from raftify_objects.errors import KeyReused
-from raftify.errors import OutcomeUnknown
-from raftify.errors import UnsupportedCommand
+from raftify.errors import ConfigError, OutcomeUnknown, UnsupportedCommand
+from raftify_objects import Client, StoredAs, command
+from raftify_objects.errors import CommandFailed, KeyReused
 from raftify_objects.jobs.idempotency import KEY_SECONDS, key_header
 from raftify_objects.leader.executor import Executor, ExecutorJob, Request
 from raftify_objects.leader.sessions import Refusal
@@ -26,7 +22,6 @@ from raftify_objects.prefixes import KEY_PREFIX
 from raftify_objects.state.definition import definition_of
 from raftify_objects.store.memory import MemoryRecords
 from raftify_objects.values.methods import is_failure
-from addons.objects.tests.stepper import Notes, Stepper
 
 
 @dataclass

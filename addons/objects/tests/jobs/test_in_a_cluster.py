@@ -7,14 +7,8 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from raftify_objects import EffectFailure
-from raftify_objects import KeyReused
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
 from addons.objects.tests.support.states import Members, replicated, set_wall_clock
+from raftify_objects import EffectFailure, KeyReused, State, Table, command, context, effect
 
 charges: list[tuple[str, int]] = []
 

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
-from raftify_objects import EffectFailure
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
+from addons.objects.tests.support.states import Bank, Members, all_records, replicated
 from raftify.errors import Rejected
+from raftify.storage.interface import WriteBatch
+from raftify.storage.records.store import RecordStorage
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects import EffectFailure, State, command, context, effect
 from raftify_objects.jobs.claims import Claim
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.operation import operate_request
@@ -26,10 +26,6 @@ from raftify_objects.prefixes import OPERATE_PREFIX
 from raftify_objects.store.jobs import JobRecord, Jobs, JobState, PauseCause, Queues, decode_job
 from raftify_objects.store.memory import MemoryRecords
 from raftify_objects.store.records import Changes
-from raftify.storage.interface import WriteBatch
-from raftify.storage.records.store import RecordStorage
-from raftify.testing.simulation import SimulatedNode
-from addons.objects.tests.support.states import Bank, Members, all_records, replicated
 
 
 @effect(attempts=1, timeout=60, concurrency=1)

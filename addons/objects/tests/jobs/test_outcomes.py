@@ -12,21 +12,17 @@ import pytest
 from msgspec import msgpack, structs
 from pydantic import BaseModel
 
-from raftify_objects import EffectFailure
-from raftify_objects import StoredAs
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
+from addons.objects.tests.stepper import Notes, Stepper
+from addons.objects.tests.support.states import line_of
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import ConfigError
+from raftify_objects import EffectFailure, StoredAs, command, context, effect
 from raftify_objects.jobs.effect_runs import EffectRuns
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.steps import EndEffect
 from raftify_objects.state.definition import definition_of
 from raftify_objects.store.jobs import JobRecord, JobState
-from addons.objects.tests.stepper import Notes, Stepper
-from addons.objects.tests.support.states import line_of
 
 results: list[object] = []
 

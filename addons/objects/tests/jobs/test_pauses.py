@@ -8,10 +8,8 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
-from raftify_objects import EffectFailure
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
+from addons.objects.tests.stepper import Notes, Stepper
+from raftify_objects import EffectFailure, command, context, effect
 from raftify_objects.jobs import interventions
 from raftify_objects.jobs.claims import Claim, decode_claimed
 from raftify_objects.jobs.interventions import DropResult, Operate
@@ -20,7 +18,6 @@ from raftify_objects.store import jobs as stored
 from raftify_objects.store.jobs import JobRecord, JobState, Pauses
 from raftify_objects.store.records import Changes
 from raftify_objects.values.methods import failure_message
-from addons.objects.tests.stepper import Notes, Stepper
 
 TOO_SLOW = "it has exceeded its time limit"
 

@@ -9,14 +9,12 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftify_objects import Cron
-from raftify_objects import command
-from raftify_objects import context
+from addons.objects.tests.stepper import START, Notes, Stepper
 from raftify.errors import ConfigError
+from raftify_objects import Cron, command, context
 from raftify_objects.jobs.claims import Claim, decode_claimed
 from raftify_objects.store.jobs import JobState
 from raftify_objects.testing import Clock
-from addons.objects.tests.stepper import START, Notes, Stepper
 
 MINUTE = timedelta(minutes=1)
 JOB = "periodic:tick"

@@ -14,20 +14,6 @@ from unittest.mock import patch
 import pytest
 from msgspec import structs
 
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify.errors import Overloaded, QuotaExceeded
-from raftify_objects.host.service_calls import Leadership
-from raftify.node.loop.quota import StorageQuota
-from raftify_objects.jobs.attempts import MAX_UNFINISHED
-from raftify_objects.jobs.claims import Claim
-from raftify_objects.leader.executor import Executor
-from raftify_objects.store.jobs import JobState
-from raftify.testing.simulation import SimulatedNode
-from tests.support.simulation import FEW_HEARTBEATS
 from addons.objects.tests.support.states import (
     Members,
     SimulatedMember,
@@ -36,6 +22,16 @@ from addons.objects.tests.support.states import (
     spend,
     stored_job,
 )
+from raftify.errors import Overloaded, QuotaExceeded
+from raftify.node.loop.quota import StorageQuota
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects import State, Table, command, context, effect
+from raftify_objects.host.service_calls import Leadership
+from raftify_objects.jobs.attempts import MAX_UNFINISHED
+from raftify_objects.jobs.claims import Claim
+from raftify_objects.leader.executor import Executor
+from raftify_objects.store.jobs import JobState
+from tests.support.simulation import FEW_HEARTBEATS
 
 YEAR = 365 * 24 * 3600.0
 #: A job ends after this number of lost leaders.

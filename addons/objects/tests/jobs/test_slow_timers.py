@@ -12,15 +12,12 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
+from addons.objects.tests.support.states import Members, SimulatedClient, replicated, spend
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects import State, command, context, effect
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.operation import operate_request
-from raftify.testing.simulation import SimulatedNode
 from tests.support.simulation import FEW_HEARTBEATS
-from addons.objects.tests.support.states import Members, SimulatedClient, replicated, spend
 
 pytestmark = pytest.mark.slow
 

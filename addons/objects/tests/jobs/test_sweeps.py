@@ -10,12 +10,9 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify_objects import Migration
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
+from addons.objects.tests.stepper import Notes, Stepper
+from addons.objects.tests.support.states import Members, SimulatedClient, replicated, spend
+from raftify_objects import CommandFailed, Migration, StoredAs, Table, command, context
 from raftify_objects.cli.jobs import _described, _print_job
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.timers import sweeps
@@ -30,12 +27,9 @@ from raftify_objects.store.jobs import (
     pause_after_restore,
 )
 from raftify_objects.store.pages import PageRequest, RecordPage, answer_page_query
+from raftify_objects.testing import Clock, MemoryCluster
 from raftify_objects.watch import history
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
-from addons.objects.tests.stepper import Notes, Stepper
 from tests.support.simulation import FEW_HEARTBEATS
-from addons.objects.tests.support.states import Members, SimulatedClient, replicated, spend
 
 #: A test puts code here that each visit runs first.
 hooks: list[Callable[[Any, int], object]] = []

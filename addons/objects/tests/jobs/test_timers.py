@@ -11,21 +11,16 @@ from typing import Annotated, Any
 
 import pytest
 
-from raftify_objects import EffectFailure
+from addons.objects.tests.stepper import START, Notes, Stepper
 from raftify import QueryFailed
-from raftify_objects import StoredAs
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
-from raftify_objects.errors import CommandFailed
 from raftify.errors import ConfigError
+from raftify_objects import EffectFailure, StoredAs, command, context, effect, query
+from raftify_objects.errors import CommandFailed
 from raftify_objects.jobs.attempts import MAX_FAILURES
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.steps import EndEffect, Survived
 from raftify_objects.store.jobs import RECORDS, JobRecord, Jobs, JobState, decode_job
 from raftify_objects.store.memory import MemoryRecords
-from addons.objects.tests.stepper import START, Notes, Stepper
 
 
 @effect(attempts=2)

@@ -9,10 +9,7 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import query
+from raftify_objects import State, Table, command, query
 
 
 class SoldOut(LookupError):

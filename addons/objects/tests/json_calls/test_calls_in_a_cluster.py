@@ -11,24 +11,24 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from raftify_objects import Locks
-from raftify_objects import command
-from raftify.cli.main import make_parser
-from raftify_objects.cli import call as command_line
-from raftify_objects.errors import CommandFailed
-from raftify.errors import ConfigError
-from raftify_objects.errors import KeyReused
-from raftify.errors import OutcomeUnknown
-from raftify.errors import PermissionDenied
-from raftify.errors import QueryFailed
-from raftify.errors import UnsupportedCommand
-from raftify.callers import Caller
-from raftify_objects.api.json_calls import JsonCommands, read_json, read_methods
-from raftify_objects.leader.calls.json_calls import JsonAnswer
-from raftify_objects.state.definition import definition_of
-from raftify.testing.simulation import SimulatedNode
 from addons.objects.tests.json_calls.kiosk import Kiosk, SoldOut
 from addons.objects.tests.support.states import Members, replicated, spend
+from raftify.callers import Caller
+from raftify.cli.main import make_parser
+from raftify.errors import (
+    ConfigError,
+    OutcomeUnknown,
+    PermissionDenied,
+    QueryFailed,
+    UnsupportedCommand,
+)
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects import Locks, command
+from raftify_objects.api.json_calls import JsonCommands, read_json, read_methods
+from raftify_objects.cli import call as command_line
+from raftify_objects.errors import CommandFailed, KeyReused
+from raftify_objects.leader.calls.json_calls import JsonAnswer
+from raftify_objects.state.definition import definition_of
 
 SHOP = Caller("shop", is_administrator=False)
 OPERATOR = Caller("operator", is_administrator=True)

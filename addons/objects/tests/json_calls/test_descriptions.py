@@ -7,15 +7,13 @@ from datetime import date
 
 import pytest
 
-from raftify_objects import NotUnique
-from raftify_objects import State
-from raftify_objects import query
-from raftify_objects.cli.call import _print_method
+from raftify_objects import NotUnique, State, query
 from raftify_objects.api.json_rpc import _status_of_exception
+from raftify_objects.cli.call import _print_method
+from raftify_objects.host.grpc_services import StatusCode
 from raftify_objects.leader.calls.json_calls import JsonAnswer, _describe
 from raftify_objects.state.definition import definition_of
 from raftify_objects.values.json_calls import show_exception
-from raftify_objects.host.grpc_services import StatusCode
 
 
 @dataclass

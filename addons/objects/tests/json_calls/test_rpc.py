@@ -13,17 +13,16 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify import Config
-from raftify_objects import Node
-from raftify import TlsConfig
-from raftify import create_client
+from addons.objects.tests.json_calls.kiosk import Kiosk
+from raftify import Config, TlsConfig, create_client
 from raftify.errors import ConfigError, DeadlineExceeded, PermissionDenied, RejectEntry
+from raftify.transport.connection.authority import Authority
+from raftify_objects import Node
 from raftify_objects.api import state_service_pb2 as pb
 from raftify_objects.api.json_calls import JsonCommands, read_json
-from raftify_objects.server.node import ServedNode
-from raftify.transport.connection.authority import Authority
+from raftify_objects.host.extension import calls_of
 from raftify_objects.host.grpc_services import GrpcCall, GrpcMethod
-from addons.objects.tests.json_calls.kiosk import Kiosk
+from raftify_objects.server.node import ServedNode
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
@@ -135,7 +134,7 @@ async def test_a_program_can_serve_its_own_methods_beside_those_of_its_class(
 
     async with Node(Kiosk, address=address, cluster=address, data_dir=tmp_path) as node:
         await node.ready()
-        router = node.raft.extension.services()
+        router = calls_of(node.raft).services()
         async with router.serve(methods("Short")):
             async with router.serve(methods("Long")):
                 calls = {name: asyncio.create_task(stub.send(name, b"a")) for name in started}

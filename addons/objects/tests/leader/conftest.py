@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from raftify_objects.host.service_calls import Leadership
 from addons.objects.tests.leader.ledger import RUNS, Gate
+from raftify_objects.host.service_calls import Leadership
 
 
 @pytest.fixture(autouse=True)

@@ -10,17 +10,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
+from addons.objects.tests.support.service import request_on
+from addons.objects.tests.support.states import Members, spend
 from raftify.callers import REQUEST, SESSION_PREFIX
-from raftify_objects.host.service_calls import Leadership
-from raftify_objects.state.definition import definition_of
 from raftify.sessions import OPEN_ENTRY
 from raftify.testing.simulation import SimulatedNode
-from addons.objects.tests.support.states import Members, spend
+from raftify_objects import State, Table, command, context, query
+from raftify_objects.host.service_calls import Leadership
+from raftify_objects.state.definition import definition_of
 
 T = TypeVar("T")
 
@@ -123,10 +120,10 @@ class RawSession:
 
     @classmethod
     async def open(cls, node: SimulatedNode[Any]) -> RawSession:
-        return cls(node, int.from_bytes(await node.raft.extension.request(OPEN_ENTRY)))
+        return cls(node, int.from_bytes(await request_on(node, OPEN_ENTRY)))
 
     async def call(self, number: int, method: Any, *args: object) -> Any:
-        result = await self.node.raft.extension.request(request_of(self.id, number, method, *args))
+        result = await request_on(self.node, request_of(self.id, number, method, *args))
         return LEDGER.commands[method.__name__].decode_result(result)
 
 

@@ -6,12 +6,8 @@ import asyncio
 
 import pytest
 
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
 from addons.objects.tests.support.states import Members, replicated
+from raftify_objects import State, StoredAs, command, context, effect
 
 pytestmark = pytest.mark.slow
 

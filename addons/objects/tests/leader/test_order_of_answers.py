@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
 from raftify.errors import DeadlineExceeded, NotLeader
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.network import LinkConditions
-from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
 
 #: Seconds for a message between the leader and a follower.
 DELAY = 0.04

@@ -9,17 +9,15 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects.errors import CommandFailed
+from addons.objects.tests.support.states import Members, replicated, spend
 from raftify.errors import DeadlineExceeded
+from raftify.testing.simulation.cluster import virtual_time
+from raftify_objects import State, command, context
+from raftify_objects.errors import CommandFailed
 from raftify_objects.leader.executor import Request
 from raftify_objects.leader.turns import Turns
 from raftify_objects.state.context import DEFAULT_TIME_LIMIT
 from raftify_objects.store.replica import WARNING_SECONDS
-from raftify.testing.simulation.cluster import virtual_time
-from addons.objects.tests.support.states import Members, replicated, spend
 
 pytestmark = pytest.mark.slow
 

@@ -11,23 +11,6 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects.errors import ChangesLost
-from raftify_objects.errors import CommandFailed
-from raftify.errors import DeadlineExceeded
-from raftify.errors import NodeStopped
-from raftify.errors import OutcomeUnknown
-from raftify.errors import QuotaExceeded
-from raftify.errors import RaftifyError
-from raftify.errors import Rejected
-from raftify.errors import UnsupportedCommand
-from raftify_objects.leader.executor import RECOVERY_STEP, Batch, Executor, ExecutorJob
-from raftify_objects.leader.sessions import Sessions
-from raftify_objects.state.context import DEFAULT_TIME_LIMIT
-from raftify_objects.store.replica import WARNING_SECONDS
-from raftify.storage.records.store import RecordStorage
-from raftify.testing.simulation.instrumentation import SimulatedWorker
 from addons.objects.tests.leader.ledger import (
     LARGE_DISK,
     LARGE_FILE,
@@ -41,7 +24,25 @@ from addons.objects.tests.leader.ledger import (
     resize_disks,
     roles_with_sessions,
 )
+from addons.objects.tests.support.service import request_on
 from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
+from raftify.errors import (
+    DeadlineExceeded,
+    NodeStopped,
+    OutcomeUnknown,
+    QuotaExceeded,
+    RaftifyError,
+    Rejected,
+    UnsupportedCommand,
+)
+from raftify.storage.records.store import RecordStorage
+from raftify.testing.simulation.instrumentation import SimulatedWorker
+from raftify_objects import State, command
+from raftify_objects.errors import ChangesLost, CommandFailed
+from raftify_objects.leader.executor import RECOVERY_STEP, Batch, Executor, ExecutorJob
+from raftify_objects.leader.sessions import Sessions
+from raftify_objects.state.context import DEFAULT_TIME_LIMIT
+from raftify_objects.store.replica import WARNING_SECONDS
 
 
 async def first_change(node: Any, *, after: int) -> None:
@@ -202,7 +203,7 @@ async def test_the_quota_does_not_reject_a_call_whose_first_attempt_can_take_eff
     with pytest.raises(OutcomeUnknown, match="quota"):
         await client.call(Ledger.put, 0, LARGE_FILE)
     await resize_disks(members, LARGE_DISK)
-    await leader.raft.extension.request(delayed[0])
+    await request_on(leader, delayed[0])
     assert await members.agreed(lambda ledger: len(ledger.files)) == 1
     await client.client.close()
 

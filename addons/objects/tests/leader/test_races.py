@@ -9,20 +9,6 @@ from typing import Any
 import pytest
 from msgspec import msgpack, structs
 
-from raftify.callers import SESSION_PREFIX
-from raftify.errors import (
-    LeaderTransferring,
-    Overloaded,
-    QuotaExceeded,
-    RaftifyError,
-    RejectEntry,
-    SessionExpired,
-)
-from raftify_objects.leader import sessions
-from raftify_objects.leader.executor import Executor, ExecutorJob, Request
-from raftify_objects.store.records import ChangeEntry, Changes, LoggedTransaction, StoreReader
-from raftify_objects.store.replica import Replica
-from raftify.sessions import LEADER_HEADER, OPEN_ENTRY, STAMP
 from addons.objects.tests.leader.ledger import (
     LARGE_DISK,
     LARGE_FILE,
@@ -40,6 +26,21 @@ from addons.objects.tests.leader.ledger import (
     roles_with_sessions,
 )
 from addons.objects.tests.support.states import Members, SimulatedClient, all_records, replicated
+from raftify.callers import SESSION_PREFIX
+from raftify.errors import (
+    LeaderTransferring,
+    Overloaded,
+    QuotaExceeded,
+    RaftifyError,
+    RejectEntry,
+    SessionExpired,
+)
+from raftify.sessions import LEADER_HEADER, OPEN_ENTRY, STAMP
+from raftify_objects.host.extension import calls_of
+from raftify_objects.leader import sessions
+from raftify_objects.leader.executor import Executor, ExecutorJob, Request
+from raftify_objects.store.records import ChangeEntry, Changes, LoggedTransaction, StoreReader
+from raftify_objects.store.replica import Replica
 
 
 def next_entry(replica: Replica, changes: Changes) -> bytes:
@@ -157,7 +158,7 @@ async def test_a_rejected_entry_stores_no_result(members: Members, gate: Gate) -
     call, entry = await gate.hold(members, session.call(0, Ledger.deposit, 1))
     other = next_entry(leader.machine, Changes())
     await leader.call(
-        lambda raft: raft.extension.leadership(leader.runtime.state.term).append(other)
+        lambda raft: calls_of(raft).leadership(leader.runtime.state.term).append(other)
     )
     with pytest.raises(RejectEntry, match="another state"):
         await entry.release()
@@ -183,11 +184,11 @@ async def test_the_log_refuses_an_entry_and_accepts_the_next_one(
     else:
         members.cluster.network.isolate(absent.name)
         transfer = asyncio.create_task(leader.raft.transfer_leader(absent.id, timeout=0.5))
-        await members.cluster.until(lambda: leader.raft.extension.leadership(1).is_transferring)
+        await members.cluster.until(lambda: calls_of(leader.raft).leadership(1).is_transferring)
         t2.release()
         with suppress(RaftifyError):
             await transfer
-        await members.cluster.until(lambda: not leader.raft.extension.leadership(1).is_transferring)
+        await members.cluster.until(lambda: not calls_of(leader.raft).leadership(1).is_transferring)
     with pytest.raises(RejectEntry, match="another state"):
         await t3.release()
     assert type(t2.future.exception()) is refusal
@@ -217,7 +218,7 @@ async def test_a_caller_cannot_propose_an_entry(members: Members) -> None:
                     await propose(header + entry)
     assert (await balance(members), all_records(leader.machine)) == (0, before)
     await leader.call(
-        lambda raft: raft.extension.leadership(leader.runtime.state.term).append(entry)
+        lambda raft: calls_of(raft).leadership(leader.runtime.state.term).append(entry)
     )
     assert await balance(members) == 7
 

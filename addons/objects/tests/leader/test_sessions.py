@@ -7,18 +7,17 @@ import itertools
 import pytest
 from msgspec import msgpack
 
-from raftify_objects import State
-from raftify_objects import command
+from addons.objects.tests.support.states import all_records
 from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.errors.sessions import SESSION_TTL
+from raftify.sessions import OPEN_ENTRY
+from raftify_objects import State, command
 from raftify_objects.leader import sessions
 from raftify_objects.leader.executor import Executor, ExecutorJob, Request
 from raftify_objects.leader.sessions import Refusal
 from raftify_objects.state.definition import definition_of
 from raftify_objects.store.records import SESSIONS
 from raftify_objects.store.replica import Replica
-from raftify.sessions import OPEN_ENTRY
-from addons.objects.tests.support.states import all_records
 
 
 class Counter(State):

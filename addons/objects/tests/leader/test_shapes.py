@@ -9,25 +9,17 @@ from typing import Annotated, Any
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import each
-from raftify_objects import query
+from addons.objects.tests.support.states import Members, SimulatedClient, all_records, replicated
+from raftify.errors import QueryFailed, UnsupportedCommand, Upgrading
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects import Migration, State, StoredAs, Table, command, each, query
 from raftify_objects.cli.tables import needs_state_class
-from raftify.errors import QueryFailed
-from raftify.errors import UnsupportedCommand
 from raftify_objects.errors import UpgradeRefused
-from raftify.errors import Upgrading
 from raftify_objects.host.service_calls import Leadership
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.operation import operate_request
 from raftify_objects.shapes.shape import Shape
 from raftify_objects.state.definition import definition_of
-from raftify.testing.simulation import SimulatedNode
-from addons.objects.tests.support.states import Members, SimulatedClient, all_records, replicated
 
 
 @dataclass

@@ -9,12 +9,12 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.errors import StorageError
-from raftify_objects.leader.executor import IDLE, Request
-from raftify_objects.leader.watchdog import Watchdog
-from raftify.wire.problem import ProblemKind
 from addons.objects.tests.leader.ledger import Ledger, roles_with_sessions
 from addons.objects.tests.support.states import Members, SimulatedRunner, replicated
+from raftify.errors import StorageError
+from raftify.wire.problem import ProblemKind
+from raftify_objects.leader.executor import IDLE, Request
+from raftify_objects.leader.watchdog import Watchdog
 
 pytestmark = pytest.mark.slow
 

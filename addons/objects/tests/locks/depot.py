@@ -8,12 +8,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from random import Random
 from typing import Any, TypeVar
 
-from raftify_objects import Locks
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
 from addons.objects.tests.support.states import Members, SimulatedClient, spend
+from raftify_objects import Locks, Table, command, context, query
 
 T = TypeVar("T")
 

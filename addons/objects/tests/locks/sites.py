@@ -11,10 +11,10 @@ from contextlib import (
 from dataclasses import dataclass
 from typing import Any
 
-from raftify_objects import HeldLock
-from raftify.testing.simulation import SimulatedCluster
 from addons.objects.tests.locks.depot import Depot, client_of
 from addons.objects.tests.support.states import Members, replicated
+from raftify.testing.simulation import SimulatedCluster
+from raftify_objects import HeldLock
 
 
 @dataclass

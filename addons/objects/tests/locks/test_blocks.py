@@ -12,12 +12,11 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify import ConfigError
-from raftify_objects import LeaseLost
-from raftify_objects import WaitTimeout
-from raftify_objects.locks.backend import LOGGER
 from addons.objects.tests.locks.depot import use
 from addons.objects.tests.locks.sites import Site, with_site
+from raftify import ConfigError
+from raftify_objects import LeaseLost, WaitTimeout
+from raftify_objects.locks.backend import LOGGER
 
 
 @with_site

@@ -12,30 +12,26 @@ from typing import assert_type
 
 import pytest
 
-from raftify_objects import Client
-from raftify import Config
-from raftify import ConfigError
-from raftify_objects import HeldLock
-from raftify_objects import LeaseLost
-from raftify_objects import LockHolder
-from raftify_objects import Locks
-from raftify import Raft
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import WaitTimeout
-from raftify import blocking
-from raftify_objects import command
+from addons.objects.tests.locks.depot import Depot, client_of, use
+from addons.objects.tests.server.single import single
+from addons.objects.tests.support.states import Bank, Members, replicated
+from raftify import Config, ConfigError, Raft, blocking
+from raftify_objects import (
+    Client,
+    HeldLock,
+    LeaseLost,
+    LockHolder,
+    Locks,
+    State,
+    Table,
+    WaitTimeout,
+    command,
+)
 from raftify_objects.api.json_calls import read_json, read_methods
 from raftify_objects.leader.calls.fences import fence_header
 from raftify_objects.server.node import ServedNode
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
-from raftify_objects.testing import check_releases
-from raftify_objects.testing import record_release
-from addons.objects.tests.locks.depot import Depot, client_of, use
-from addons.objects.tests.server.single import single
+from raftify_objects.testing import Clock, MemoryCluster, check_releases, record_release
 from tests.support.ports import free_address
-from addons.objects.tests.support.states import Bank, Members, replicated
 
 
 def test_a_class_without_locks_is_refused() -> None:

@@ -10,19 +10,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftify_objects import HeldLock
-from raftify_objects import LeaseLost
-from raftify_objects import Locks
-from raftify_objects import Migration
-from raftify import NoLeader
-from raftify import OutcomeUnknown
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify import UnsupportedCommand
-from raftify_objects import WaitTimeout
-from raftify_objects import command
-from raftify_objects import each
+from addons.objects.tests.locks.depot import Depot, client_of, use
+from addons.objects.tests.support.states import Members, replicated, set_wall_clock
+from raftify import NoLeader, OutcomeUnknown, UnsupportedCommand
 from raftify.errors import (
     CodeUnavailable,
     ConfigError,
@@ -32,15 +22,25 @@ from raftify.errors import (
     QuotaExceeded,
 )
 from raftify.errors.reasons import ErrorReason
+from raftify.storage.records.store import RecordStorage
+from raftify_objects import (
+    HeldLock,
+    LeaseLost,
+    Locks,
+    Migration,
+    State,
+    StoredAs,
+    Table,
+    WaitTimeout,
+    command,
+    each,
+)
 from raftify_objects.api.caller import StateCaller
 from raftify_objects.leader.calls.fences import fence_header
 from raftify_objects.leader.executor import RECOVERY_STEP
 from raftify_objects.locks.lease import Lease
-from raftify_objects.upgrades.passes import StepLimits
-from raftify.storage.records.store import RecordStorage
 from raftify_objects.testing import upgraded
-from addons.objects.tests.locks.depot import Depot, client_of, use
-from addons.objects.tests.support.states import Members, replicated, set_wall_clock
+from raftify_objects.upgrades.passes import StepLimits
 
 
 async def die_waiting(client: StateCaller[Depot], names: list[str], ttl: float = 1) -> None:
@@ -316,7 +316,7 @@ async def test_only_a_request_needs_room_in_the_quota(
         await die_waiting(client, ["a"], ttl=0.5)
         waiter = asyncio.create_task(use(client.lock("a", ttl=1), 2))
         await asyncio.sleep(0.1)
-        monkeypatch.setattr("raftify.extensions.Leadership.available_bytes", 0)
+        monkeypatch.setattr("raftify_objects.host.service_calls.Leadership.available_bytes", 0)
         with pytest.raises(QuotaExceeded):
             await use(client.lock("b"))
         await waiter

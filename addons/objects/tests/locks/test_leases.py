@@ -14,19 +14,15 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify import ConfigError
-from raftify_objects import LeaseLost
-from raftify import NodeStopped
-from raftify import OutcomeUnknown
-from raftify import Rejected
-from raftify_objects import WaitTimeout
-from raftify.errors import DeadlineExceeded, Overloaded
-from raftify_objects.locks import lease as leases
-from raftify_objects.locks.backend import LOGGER
-from raftify.testing.simulation import LinkConditions
-from raftify.testing.simulation.cluster import virtual_time
 from addons.objects.tests.locks.depot import use
 from addons.objects.tests.locks.sites import Site, with_site
+from raftify import ConfigError, NodeStopped, OutcomeUnknown, Rejected
+from raftify.errors import DeadlineExceeded, Overloaded
+from raftify.testing.simulation import LinkConditions
+from raftify.testing.simulation.cluster import virtual_time
+from raftify_objects import LeaseLost, WaitTimeout
+from raftify_objects.locks import lease as leases
+from raftify_objects.locks.backend import LOGGER
 
 
 @with_site

@@ -17,13 +17,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from raftify_objects import EffectFailure
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
+from raftify_objects import EffectFailure, State, Table, command, context, effect, query
 
 TENANT = contextvars.ContextVar("tenant", default="none")
 LOGGER = logging.getLogger(__name__)

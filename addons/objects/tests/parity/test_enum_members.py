@@ -12,12 +12,7 @@ import pytest
 from pydantic import Field
 
 from raftify import ConfigError
-from raftify_objects import Index
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import index
-from raftify_objects import query
+from raftify_objects import Index, State, Table, command, index, query
 from raftify_objects.values.codec import Codec
 from raftify_objects.values.keys import KeyCodec
 

@@ -9,10 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify import ConfigError
-from raftify_objects import Node
-from raftify_objects import State
 from addons.objects.tests.parity.bank import Bank
+from raftify import ConfigError
+from raftify_objects import Node, State
 from tests.support.ports import free_address
 
 

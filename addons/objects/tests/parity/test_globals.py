@@ -10,14 +10,9 @@ from typing import Any
 
 import pytest
 
-from raftify import Config
-from raftify_objects import Node
-from raftify_objects import State
-from raftify import blocking
-from raftify_objects import command
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
-from raftify_objects.testing import upgraded
+from raftify import Config, blocking
+from raftify_objects import Node, State, command
+from raftify_objects.testing import Clock, MemoryCluster, upgraded
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 

@@ -27,20 +27,14 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify import Config
-from raftify import ConfigError
-from raftify import QueryFailed
-from raftify import RaftifyError
-from raftify import blocking
-from raftify_objects import context
+from addons.objects.tests.parity.bank import TENANT, Account, Bank, Overdrawn
+from raftify import Config, ConfigError, QueryFailed, RaftifyError, blocking
 from raftify.blocking.wrappers import FORMS, blocking_class
 from raftify.errors import ProposalTooLarge
+from raftify_objects import CommandFailed, context
 from raftify_objects.server.node import ServedNode
 from raftify_objects.state.definition import definition_of
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
-from addons.objects.tests.parity.bank import TENANT, Account, Bank, Overdrawn
+from raftify_objects.testing import Clock, MemoryCluster
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 

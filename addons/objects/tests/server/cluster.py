@@ -11,15 +11,15 @@ from os import environ
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from examples.support.children import TOP
-from raftify_objects import Client
-from raftify.errors import PeerUnreachable
 from addons.objects.tests.server import member
 from addons.objects.tests.server.ledger import Ledger
+from addons.objects.tests.support.states import read_one_member
+from examples.support.children import TOP
+from raftify.errors import PeerUnreachable
+from raftify_objects import Client
 from tests.support.forked_python import PYTHON
 from tests.support.ports import free_address
 from tests.support.programs import end, read_until
-from addons.objects.tests.support.states import read_one_member
 
 L = TypeVar("L", bound=Ledger)
 T = TypeVar("T")

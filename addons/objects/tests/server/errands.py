@@ -14,14 +14,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from raftify_objects import Client
-from raftify_objects import EffectFailure
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
+from raftify_objects import Client, EffectFailure, State, Table, command, context, effect, query
 
 #: Seconds for the effects that must exceed their timeout.
 SHORT = 0.3

@@ -16,12 +16,8 @@ from dataclasses import dataclass
 from importlib import import_module
 
 from raftify import Config
-from raftify_objects import Node
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
 from raftify.cluster import bootstrap as cluster_finder
+from raftify_objects import Node, State, Table, command, context
 from raftify_objects.server.node import ServedNode
 
 

@@ -5,11 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
+from raftify_objects import State, Table, command, context, query
 
 
 class Ledger(State):

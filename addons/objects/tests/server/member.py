@@ -9,10 +9,9 @@ import sys
 from dataclasses import replace
 from pkgutil import resolve_name
 
-from raftify import Config
-from raftify_objects import Node
-from raftify import RaftConfig
+from raftify import Config, RaftConfig
 from raftify.cluster import bootstrap as cluster_finder
+from raftify_objects import Node
 from raftify_objects.server import queries
 from raftify_objects.server.node import ServedNode
 

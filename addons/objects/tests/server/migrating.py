@@ -7,13 +7,7 @@ import os
 import re
 from dataclasses import dataclass
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import each
-from raftify_objects import query
+from raftify_objects import Migration, State, StoredAs, Table, command, each, query
 
 
 class Counts(State):

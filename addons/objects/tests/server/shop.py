@@ -9,10 +9,8 @@ from uuid import UUID, uuid4
 
 from pydantic import BaseModel, SecretStr, field_validator
 
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import query
 from addons.objects.tests.server.ledger import Ledger
+from raftify_objects import Table, command, query
 
 #: Stands for an edit of `Shop.order` in a new release.
 MAX_QUANTITY = int(os.environ.get("MAX_QUANTITY", "100"))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from addons.objects.tests.server.hazards import Hazards
 from raftify import Config
 from raftify_objects import Node
 from raftify_objects.server.node import ServedNode
-from addons.objects.tests.server.hazards import Hazards
 from tests.support.ports import free_address
 
 

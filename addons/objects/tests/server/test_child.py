@@ -15,10 +15,13 @@ from unittest.mock import AsyncMock
 import pytest
 import pytest_asyncio
 
-from raftify_objects import CommandFailed
-from raftify_objects import Node
+from addons.objects.tests.server.hazards import Hazards
+from addons.objects.tests.server.single import single
+from addons.objects.tests.support.states import stored_job
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable
+from raftify_objects import CommandFailed, Node
+from raftify_objects.host.extension import calls_of
 from raftify_objects.jobs.attempts import MAX_UNFINISHED
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.operation import operate_request
@@ -28,12 +31,9 @@ from raftify_objects.server.children import Pool
 from raftify_objects.server.commands import ChildRunner
 from raftify_objects.store.jobs import JobState
 from raftify_objects.store.lmdb.file import LmdbRecords
-from addons.objects.tests.server.hazards import Hazards
-from addons.objects.tests.server.single import single
 from tests.support.programs import needs_proc, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
-from addons.objects.tests.support.states import stored_job
 
 pytestmark = [pytest.mark.real, needs_proc, pytest.mark.asyncio(loop_scope="module")]
 
@@ -152,7 +152,7 @@ async def test_calls_and_operations_fail_while_no_child_can_start(
         with pytest.raises(CodeUnavailable, match="no memory"):
             await node.call(Hazards.add)
         with pytest.raises(CodeUnavailable, match="no memory"):
-            await node.raft.extension.request(operate_request(Operate("pause")))
+            await calls_of(node.raft).request(operate_request(Operate("pause")))
     await node.call(Hazards.add)
 
 

@@ -11,10 +11,10 @@ from random import Random
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify import OutcomeUnknown
 from addons.objects.tests.server.cluster import MEMBERS, ThreeProcesses, three_processes
 from addons.objects.tests.server.ledger import Ledger
+from raftify import OutcomeUnknown
+from raftify_objects import CommandFailed
 from tests.support.process_tree import descendants
 from tests.support.programs import needs_proc, wait_for_exit
 

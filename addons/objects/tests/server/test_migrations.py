@@ -10,12 +10,10 @@ from typing import Any
 
 import pytest
 
-from raftify import Config
-from raftify_objects import Node
-from raftify_objects import State
-from raftify_objects import UpgradeRefused
-from raftify_objects.server.node import ServedNode
 from addons.objects.tests.server.migrating import Counts, Crashing, Fleet, Hanging, MarkedFleet
+from raftify import Config
+from raftify_objects import Node, State, UpgradeRefused
+from raftify_objects.server.node import ServedNode
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture

@@ -11,10 +11,10 @@ import pytest
 import pytest_asyncio
 from pydantic import SecretStr
 
-from raftify_objects import CommandFailed
 from addons.objects.tests.server.cluster import MEMBERS, ThreeProcesses, three_processes
 from addons.objects.tests.server.member import CONFIG
 from addons.objects.tests.server.shop import Item, Payment, Shop
+from raftify_objects import CommandFailed
 
 pytestmark = [pytest.mark.real, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(120)]
 

@@ -11,14 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify_objects import EffectFailure
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
 from addons.objects.tests.server.cluster import MEMBERS, TIMEOUT, three_processes
 from addons.objects.tests.server.ledger import Ledger
+from raftify_objects import EffectFailure, Table, command, context, effect, query
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from examples.support.children import TOP
 from addons.objects.tests.server.cluster import MEMBERS, three_processes
 from addons.objects.tests.server.ledger import Ledger
 from addons.objects.tests.server.member import STABLE_LEADER
+from examples.support.children import TOP
 
 OLDEST_PYTHON = TOP / "build/oldest/bin/python"
 NEWEST_PYTHON = TOP / "build/newest/bin/python"

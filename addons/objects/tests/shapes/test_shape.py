@@ -13,7 +13,7 @@ from uuid import UUID, uuid4
 import pydantic
 import pytest
 
-import raftify
+import raftify_objects
 from raftify.errors import ConfigError, MalformedMessage
 from raftify_objects.shapes.comparison import LayoutComparison, compare_field, obstacles
 from raftify_objects.shapes.shape import Field, Shape, fields_of

@@ -24,18 +24,11 @@ from pydantic import (
     field_validator,
 )
 
-from raftify_objects import CommandFailed
-from raftify import ConfigError
-from raftify import QueryFailed
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
-from raftify_objects.store.records import Changes
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
 from addons.objects.tests.stores import Scripted, Store
+from raftify import ConfigError, QueryFailed
+from raftify_objects import CommandFailed, State, Table, command, context, query
+from raftify_objects.store.records import Changes
+from raftify_objects.testing import Clock, MemoryCluster
 
 T = TypeVar("T")
 

@@ -7,11 +7,8 @@ from datetime import timedelta
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
 from addons.objects.tests.stores import Scripted, Store
+from raftify_objects import CommandFailed, command, context, query
 
 
 class Stock(Scripted):

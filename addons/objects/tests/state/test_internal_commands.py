@@ -7,18 +7,13 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Client
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
-from raftify.errors import ConfigError, PermissionDenied
+from addons.objects.tests.support.states import Members, SimulatedClient, replicated
 from raftify.callers import Caller
+from raftify.errors import ConfigError, PermissionDenied
+from raftify_objects import Client, State, Table, command, context, query
 from raftify_objects.prefixes import ADMINISTRATOR_PREFIX
 from raftify_objects.state.definition import definition_of
 from raftify_objects.testing import MemoryCluster
-from addons.objects.tests.support.states import Members, SimulatedClient, replicated
 
 HOUR = timedelta(hours=1)
 

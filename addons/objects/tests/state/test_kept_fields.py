@@ -11,10 +11,8 @@ from typing import Annotated, Any, NamedTuple, NotRequired, TypedDict
 import pytest
 from pydantic import BaseModel, ConfigDict
 
-from raftify_objects import CommandFailed
-from raftify_objects import StoredAs
-from raftify_objects import Table
 from addons.objects.tests.stores import Scripted, Store
+from raftify_objects import CommandFailed, StoredAs, Table
 
 
 @dataclass

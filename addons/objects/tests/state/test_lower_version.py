@@ -8,14 +8,9 @@ from typing import NotRequired, TypedDict
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
 from raftify import UnsupportedCommand
-from raftify_objects import command
-from raftify_objects import query
 from raftify.errors import OutcomeUnknown, QueryFailed, ShapeMismatch
+from raftify_objects import Migration, State, StoredAs, Table, command, query
 from raftify_objects.state.definition import definition_of
 from raftify_objects.testing import MemoryCluster
 

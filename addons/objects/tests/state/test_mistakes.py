@@ -11,15 +11,11 @@ from typing import Annotated
 import pytest
 from pydantic import Field
 
-from raftify_objects import CommandFailed
+from addons.objects.tests.stores import CONTEXT, Records
 from raftify import ConfigError
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
+from raftify_objects import CommandFailed, State, Table, command, context
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.transaction import run_command
-from addons.objects.tests.stores import CONTEXT, Records
 
 Color = Enum("Color", "RED BLUE")
 NAMES = {"context": context, "copy": copy, "datetime": datetime, "UTC": UTC}

@@ -9,22 +9,17 @@ from typing import Any, NotRequired, TypedDict
 import pytest
 from pydantic import create_model
 
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
+from addons.objects.tests.stores import CONTEXT, Records
 from raftify import UnsupportedCommand
-from raftify_objects import command
-from raftify_objects import query
+from raftify.errors import OutcomeUnknown, QueryFailed
+from raftify_objects import State, StoredAs, Table, command, query
 from raftify_objects.errors import CommandFailed
-from raftify.errors import OutcomeUnknown
-from raftify.errors import QueryFailed
 from raftify_objects.jobs.idempotency import key_header, run_with_key
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.transaction import run_command, run_function, run_query
 from raftify_objects.store.records import SHAPE, Changes
 from raftify_objects.values.display import show_value
 from raftify_objects.values.methods import split_call
-from addons.objects.tests.stores import CONTEXT, Records
 
 #: The function that the command `run` passes its arguments to.
 _BODY: list[Callable[..., object]] = []

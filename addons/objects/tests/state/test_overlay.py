@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
+from addons.objects.tests.stores import Records
 from raftify_objects.store.overlay import Overlay
 from raftify_objects.store.records import Changes
-from addons.objects.tests.stores import Records
 
 #: With neighbours that have no key between them.
 KEYS = sorted(bytes(key) for size in (1, 2, 3) for key in product(b"\0a\xff", repeat=size))

@@ -9,14 +9,14 @@ from typing import Any, ClassVar
 
 import pytest
 
-from raftify_objects.errors import CommandFailed
+from addons.objects.tests.stores import CONTEXT, Records
 from raftify.errors import ConfigError
+from raftify_objects.errors import CommandFailed
 from raftify_objects.state.context import context
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.state import State, command, query
 from raftify_objects.state.tables.table import Table
 from raftify_objects.state.transaction import run_command
-from addons.objects.tests.stores import CONTEXT, Records
 
 
 class Counting:

@@ -15,13 +15,13 @@ from typing import Any, Literal
 import pytest
 from msgspec import msgpack
 
-from raftify_objects.errors import CommandFailed
+from addons.objects.tests.stores import Records, Scripted, Store
 from raftify.errors import ConfigError
+from raftify_objects.errors import CommandFailed
 from raftify_objects.state import context
 from raftify_objects.state.tables.table import Table
 from raftify_objects.store.overlay import Overlay
 from raftify_objects.store.records import COUNT, Changes
-from addons.objects.tests.stores import Records, Scripted, Store
 
 
 class Tables(Scripted):

@@ -14,17 +14,14 @@ from unittest.mock import Mock
 import pytest
 from msgspec import msgpack
 
+from addons.objects.tests.stores import CONTEXT, Scripted, Store
+from raftify.errors import ConfigError, QueryFailed, StorageCorrupted, UnsupportedCommand
 from raftify_objects.errors import CommandFailed
-from raftify.errors import ConfigError
-from raftify.errors import QueryFailed
-from raftify.errors import StorageCorrupted
-from raftify.errors import UnsupportedCommand
 from raftify_objects.state import context as scopes
 from raftify_objects.state.context import Interrupted, context
 from raftify_objects.state.tables.table import Table
 from raftify_objects.state.transaction import MAX_TRANSACTION_BYTES, run_command
 from raftify_objects.store.records import LoggedTransaction
-from addons.objects.tests.stores import CONTEXT, Scripted, Store
 
 
 @dataclass

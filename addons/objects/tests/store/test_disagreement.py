@@ -10,13 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftify_objects.host.service import Service
-from raftify_objects.api.caller import StateCaller
-from raftify_objects.store.records import Changes
-from raftify_objects.store.replica import Replica
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.wire.problem import ProblemKind
-from tests.support.simulation import simulated
+from addons.objects.tests.support.replicas import entry_after
 from addons.objects.tests.support.states import (
     Bank,
     Members,
@@ -24,7 +18,14 @@ from addons.objects.tests.support.states import (
     replace_records,
     replicated,
 )
-from addons.objects.tests.support.replicas import entry_after
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.wire.problem import ProblemKind
+from raftify_objects.api.caller import StateCaller
+from raftify_objects.host.extension import calls_of
+from raftify_objects.host.service import Service
+from raftify_objects.store.records import Changes
+from raftify_objects.store.replica import Replica
+from tests.support.simulation import simulated
 
 Node = SimulatedNode[Replica]
 
@@ -211,7 +212,7 @@ async def test_a_restarted_follower_does_not_dispute_a_leader_that_applies_slowl
     entry = entry_after(leader.machine.head, Changes({b"new": b""}), term=99)
     leader.stall(disk=False)
     appending = asyncio.create_task(
-        leader.call(lambda raft: raft.extension.leadership(raft.metrics().term).append(entry))
+        leader.call(lambda raft: calls_of(raft).leadership(raft.metrics().term).append(entry))
     )
     await members.cluster.until(lambda: restarted.machine.head.revision > revision)
     await restarted.raft.make_snapshot()
@@ -231,7 +232,7 @@ async def test_a_dispute_stops_a_leader_that_loses_a_write_in_its_term(members: 
     leader, other, _ = await members.roles()
     await lose_a_write(members, leader)
     entry = entry_after(leader.machine.head, Changes({b"wrong": b""}), term=99)
-    await leader.call(lambda raft: raft.extension.leadership(raft.metrics().term).append(entry))
+    await leader.call(lambda raft: calls_of(raft).leadership(raft.metrics().term).append(entry))
     await members.cluster.until(lambda: not leader.leads, timeout=1)
     assert await deposit(members, other) == 3
     await wait_for_equal_records(members)
@@ -400,7 +401,7 @@ async def test_a_restart_does_not_forget_a_difference_without_a_majority(members
 async def test_a_query_of_a_service_waits_for_a_rebuild(cluster: SimulatedCluster[Replica]) -> None:
     node = await cluster.leader()
     replica = node.machine
-    node.raft.extension.serve(
+    calls_of(node.raft).serve(
         Service(start_query=lambda _, done: done.set_result(replica.damage.encode()))
     )
     await node.raft.read_index()

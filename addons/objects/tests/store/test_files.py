@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from addons.objects.tests.support.replicas import apply, contents, file_of
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify_objects.store.directory import open_readers
 from raftify_objects.store.lmdb.file import LmdbRecords
@@ -23,7 +24,6 @@ from raftify_objects.store.records import Changes
 from raftify_objects.store.replica import Replica
 from tests.support.forked_python import PYTHON
 from tests.support.storage.other_programs import delete, replace_by_copy, truncate
-from addons.objects.tests.support.replicas import apply, contents, file_of
 
 pytestmark = [pytest.mark.real, pytest.mark.skipif(sys.platform != "linux", reason="uses /proc")]
 

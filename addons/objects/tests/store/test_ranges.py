@@ -17,15 +17,6 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from raftify.errors import StorageCorrupted, StorageFull
-from raftify_objects.store.lmdb import file as lmdb_file
-from raftify_objects.store.lmdb.file import LmdbRecords
-from raftify_objects.store.lmdb.reader import LmdbReader
-from raftify_objects.store.records import END, MAX_KEY_BYTES, Changes, StoreReader
-from raftify_objects.store.replica import Replica
-from raftify.testing.simulation import SimulatedCluster
-from tests.support.simulation import simulated
-from tests.support.storage.lmdb_layout import Layout
 from addons.objects.tests.support.replicas import (
     all_items,
     apply,
@@ -35,6 +26,15 @@ from addons.objects.tests.support.replicas import (
     free_in_small_steps,
     write,
 )
+from raftify.errors import StorageCorrupted, StorageFull
+from raftify.testing.simulation import SimulatedCluster
+from raftify_objects.store.lmdb import file as lmdb_file
+from raftify_objects.store.lmdb.file import LmdbRecords
+from raftify_objects.store.lmdb.reader import LmdbReader
+from raftify_objects.store.records import END, MAX_KEY_BYTES, Changes, StoreReader
+from raftify_objects.store.replica import Replica
+from tests.support.simulation import simulated
+from tests.support.storage.lmdb_layout import Layout
 from tests.support.storage.small_disk import small_disk
 
 CLEAR = Changes({}, [(b"t", b"u")])

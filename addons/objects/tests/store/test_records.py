@@ -20,6 +20,14 @@ import lmdb
 import pytest
 from msgspec import msgpack
 
+from addons.objects.tests.support.replicas import (
+    all_items,
+    apply,
+    contents,
+    entry_after,
+    file_of,
+    flip_bit,
+)
 from raftify.errors import (
     ConfigError,
     RejectEntry,
@@ -41,14 +49,6 @@ from raftify_objects.store.records import (
 from raftify_objects.store.replica import Replica
 from raftify_objects.store.snapshot import MAGIC
 from tests.support.storage.lmdb_layout import Layout, flip_at
-from addons.objects.tests.support.replicas import (
-    all_items,
-    apply,
-    contents,
-    entry_after,
-    file_of,
-    flip_bit,
-)
 
 
 @pytest.fixture

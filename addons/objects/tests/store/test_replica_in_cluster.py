@@ -15,6 +15,7 @@ from typing import Any, cast
 import pytest
 from msgspec import msgpack
 
+from addons.objects.tests.support.replicas import contents, file_of, flip_bit, write
 from raftify import LmdbStorage, Raft
 from raftify.errors import (
     QuotaExceeded,
@@ -23,15 +24,14 @@ from raftify.errors import (
     StorageCorrupted,
     StorageFull,
 )
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.wire.problem import Problem, ProblemKind
 from raftify_objects.store.lmdb.file import LmdbRecords
 from raftify_objects.store.records import HEAD, Changes
 from raftify_objects.store.replica import Replica
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.wire.problem import Problem, ProblemKind
 from tests.support.local_cluster import LocalCluster
 from tests.support.simulation import simulated, until
 from tests.support.storage.lmdb_layout import Layout
-from addons.objects.tests.support.replicas import contents, file_of, flip_bit, write
 from tests.support.storage.small_disk import small_disk
 
 Cluster = SimulatedCluster[Replica]

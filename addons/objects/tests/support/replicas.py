@@ -9,6 +9,7 @@ import pytest
 from msgspec import msgpack
 
 from raftify import Raft
+from raftify_objects.host.extension import calls_of
 from raftify_objects.store.lmdb import file as lmdb_file
 from raftify_objects.store.lmdb.file import LmdbRecords
 from raftify_objects.store.records import ChangeEntry, Changes, Head, LoggedTransaction, StoreReader
@@ -31,7 +32,7 @@ async def write(raft: Raft[Replica], changes: Changes, *, use_reserve: bool = Fa
     await raft.read_index()
     term = raft.metrics().term
     data = entry_after(raft.state_machine().head, changes, term=term)
-    await raft.extension.leadership(term).append(data, use_reserve=use_reserve)
+    await calls_of(raft).leadership(term).append(data, use_reserve=use_reserve)
 
 
 def contents(reader: StoreReader) -> dict[bytes, bytes]:

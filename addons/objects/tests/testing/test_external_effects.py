@@ -19,15 +19,10 @@ from types import FunctionType
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
+from raftify_objects import CommandFailed, State, command, context, query
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.transaction import run_command
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
+from raftify_objects.testing import Clock, MemoryCluster
 
 pytestmark = pytest.mark.real
 

@@ -11,20 +11,12 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Cron
-from raftify_objects import EffectFailure
-from raftify_objects import State
-from raftify_objects import Table
 from raftify import blocking
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects.errors import CommandFailed
 from raftify.errors import ConfigError
-from raftify_objects.errors import KeyReused
+from raftify_objects import Cron, EffectFailure, State, Table, command, context, effect
+from raftify_objects.errors import CommandFailed, KeyReused
 from raftify_objects.jobs.interventions import Operate
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
+from raftify_objects.testing import Clock, MemoryCluster
 
 calls: list[str] = []
 

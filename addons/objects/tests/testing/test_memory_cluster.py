@@ -13,22 +13,11 @@ from pathlib import Path
 import pytest
 from fastapi import FastAPI
 
-from raftify_objects import Client
-from raftify import Config
-from raftify_objects import Locks
-from raftify_objects import Node
-from raftify_objects import State
-from raftify_objects import Table
-from raftify import blocking
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
+from raftify import Config, blocking
+from raftify.errors import ConfigError, NodeStopped, PeerRejected
+from raftify_objects import Client, Locks, Node, State, Table, command, context, query
 from raftify_objects.errors import CommandFailed
-from raftify.errors import ConfigError
-from raftify.errors import NodeStopped
-from raftify.errors import PeerRejected
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
+from raftify_objects.testing import Clock, MemoryCluster
 from raftify_objects.testing.plugin import memory_cluster  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.usefixtures("no_files")

@@ -8,20 +8,20 @@ from pathlib import Path
 
 import pytest
 
-from raftify_objects import Locks
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import UpgradeRefused
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects.state.jobs.effects import EFFECTS
-from raftify.testing import CheckFailed
-from raftify_objects.testing import check_releases
-from raftify_objects.testing import record_release
-from raftify_objects.testing import upgraded
 from addons.objects.tests.imports import list_modules
+from raftify.testing import CheckFailed
+from raftify_objects import (
+    Locks,
+    Migration,
+    State,
+    StoredAs,
+    UpgradeRefused,
+    command,
+    context,
+    effect,
+)
+from raftify_objects.state.jobs.effects import EFFECTS
+from raftify_objects.testing import check_releases, record_release, upgraded
 
 
 @effect

@@ -10,20 +10,14 @@ from typing import Any
 
 import pytest
 
-from raftify import ConfigError
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import each
-from raftify_objects.state.definition import definition_of
-from raftify.testing import CheckFailed
-from raftify_objects.testing import check_releases
-from raftify_objects.testing import record_release
-from raftify_objects.testing.release_file import RecordedRelease, read_releases
 from addons.objects.tests.testing.shop_releases import Basic, Shop
 from addons.objects.tests.testing.shop_releases import Second as WithoutCommands
+from raftify import ConfigError
+from raftify.testing import CheckFailed
+from raftify_objects import Migration, State, StoredAs, Table, command, each
+from raftify_objects.state.definition import definition_of
+from raftify_objects.testing import check_releases, record_release
+from raftify_objects.testing.release_file import RecordedRelease, read_releases
 
 TEXT = """\
 {

@@ -9,25 +9,25 @@ from typing import Annotated
 
 import pytest
 
+from addons.objects.tests.testing.shop_releases import First, FirstUser, More, Second, Shop, User
 from raftify import ConfigError
-from raftify_objects import Migration
-from raftify_objects import NotUnique
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import UpgradeRefused
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import each
+from raftify_objects import (
+    Migration,
+    NotUnique,
+    State,
+    StoredAs,
+    Table,
+    UpgradeRefused,
+    command,
+    context,
+    each,
+)
 from raftify_objects.state.definition import definition_of
 from raftify_objects.store.records import SHAPE
 from raftify_objects.store.replica import Replica
+from raftify_objects.testing import Clock, MemoryCluster, upgraded
 from raftify_objects.upgrades.plan import Plan
 from raftify_objects.upgrades.way_back import way_back
-from raftify_objects.testing import Clock
-from raftify_objects.testing import MemoryCluster
-from raftify_objects.testing import upgraded
-from addons.objects.tests.testing.shop_releases import First, FirstUser, More, Second, Shop, User
 
 
 def test_the_records_are_converted_and_indexed() -> None:

@@ -13,11 +13,7 @@ from typing import Any
 import grpc
 from opentelemetry import trace
 
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
+from raftify_objects import State, command, context, effect, query
 
 if os.environ.get("PROVIDER_AT_IMPORT"):
     from addons.objects.tests.tracing.telemetry import set_provider

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Client
-from raftify import ConfigError
-from raftify.cli.serve import check_setup
-from raftify_objects.server.code import ClassCode
-from raftify_objects.state.definition import definition_of
 from addons.objects.tests.tracing import program as caller
 from addons.objects.tests.tracing.receivers import Received, receivers
 from addons.objects.tests.tracing.store import Store
+from raftify import ConfigError
+from raftify.cli.serve import check_setup
+from raftify_objects import Client
+from raftify_objects.server.code import ClassCode
+from raftify_objects.state.definition import definition_of
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.programs import output_of, program, read_until

@@ -14,20 +14,22 @@ from msgspec import msgpack
 from opentelemetry import trace
 from opentelemetry.sdk.trace import Span
 
-from raftify_objects import CommandFailed
-from raftify_objects import EffectFailure
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
-from raftify.errors import UnsupportedCommand
-from raftify_objects.state.definition import definition_of
-from raftify_objects.tracing import MAX_DEPTH, decode_context, encode_context
 from addons.objects.tests.locks.depot import Depot, client_of, use
 from addons.objects.tests.support.spans import Spans
 from addons.objects.tests.support.states import Members, all_records, replicated
+from raftify.errors import UnsupportedCommand
+from raftify_objects import (
+    CommandFailed,
+    EffectFailure,
+    State,
+    Table,
+    command,
+    context,
+    effect,
+    query,
+)
+from raftify_objects.state.definition import definition_of
+from raftify_objects.tracing import MAX_DEPTH, decode_context, encode_context
 
 
 @effect(attempts=2)

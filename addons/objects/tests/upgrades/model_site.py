@@ -18,23 +18,6 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from raftify_objects import NotUnique
-from raftify.errors import QueryFailed
-from raftify.errors import ShapeMismatch
-from raftify.errors import UnsupportedCommand
-from raftify_objects.errors import UpgradeRefused
-from raftify.errors import Upgrading
-from raftify_objects.leader.shapes import ShapeView
-from raftify_objects.shapes.shape import Shape
-from raftify_objects.state.context import Context
-from raftify_objects.state.definition import definition_of
-from raftify_objects.state.tables.index_catalog import ENTRIES
-from raftify_objects.state.transaction import run_command, run_function
-from raftify_objects.store.memory import MemoryRecords
-from raftify_objects.store.records import COUNT, END, FRAMEWORK, PROGRESS, SHAPE, Changes
-from raftify_objects.upgrades.passes import StepLimits
-from raftify_objects.upgrades.staging import is_staged
-from raftify_objects.upgrades.steps import Upgrade
 from addons.objects.tests.upgrades.model_records import (
     DEFAULTS,
     Record,
@@ -46,6 +29,20 @@ from addons.objects.tests.upgrades.model_records import (
     random_record,
 )
 from addons.objects.tests.upgrades.model_vendor import SCRIPT, Data, Release, random_history
+from raftify.errors import QueryFailed, ShapeMismatch, UnsupportedCommand, Upgrading
+from raftify_objects import NotUnique
+from raftify_objects.errors import UpgradeRefused
+from raftify_objects.leader.shapes import ShapeView
+from raftify_objects.shapes.shape import Shape
+from raftify_objects.state.context import Context
+from raftify_objects.state.definition import definition_of
+from raftify_objects.state.tables.index_catalog import ENTRIES
+from raftify_objects.state.transaction import run_command, run_function
+from raftify_objects.store.memory import MemoryRecords
+from raftify_objects.store.records import COUNT, END, FRAMEWORK, PROGRESS, SHAPE, Changes
+from raftify_objects.upgrades.passes import StepLimits
+from raftify_objects.upgrades.staging import is_staged
+from raftify_objects.upgrades.steps import Upgrade
 
 _RELEASES = 10
 _EVENTS = 400

@@ -13,14 +13,6 @@ from operator import attrgetter
 from random import Random
 from typing import Any
 
-from raftify_objects import Index
-from raftify_objects import Migration
-from raftify_objects import NotUnique
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import each
-from raftify_objects import index
 from addons.objects.tests.upgrades.model_records import (
     ADDED_NAMES,
     DEFAULTS,
@@ -34,6 +26,7 @@ from addons.objects.tests.upgrades.model_records import (
     objects_of,
     random_name,
 )
+from raftify_objects import Index, Migration, NotUnique, State, Table, command, each, index
 
 #: The records of each field by key. A plain field has one record, with the key None.
 Data = dict[str, dict[Any, Record]]

@@ -7,18 +7,11 @@ from datetime import timedelta
 from decimal import Decimal
 from typing import Any
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import each
-from raftify_objects import query
+from addons.objects.tests.support.states import Members, all_records
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects import Migration, State, StoredAs, Table, command, context, each, query
 from raftify_objects.shapes.shape import Shape
 from raftify_objects.upgrades.staging import is_staged
-from raftify.testing.simulation import SimulatedNode
-from addons.objects.tests.support.states import Members, all_records
 
 #: The number of the prices that `fill` stores, without the last one.
 COUNT = 30

@@ -6,13 +6,8 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import each
 from addons.objects.tests.support.states import Site
+from raftify_objects import Migration, State, StoredAs, Table, command, each
 
 
 @dataclass

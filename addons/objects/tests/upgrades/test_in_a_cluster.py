@@ -11,29 +11,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects.errors import ChangesLost
-from raftify.errors import PermissionDenied
-from raftify.errors import ShapeMismatch
-from raftify_objects.errors import UpgradeRefused
-from raftify.errors import Upgrading
-from raftify.callers import Caller
-from raftify_objects.host.service_calls import Leadership
-from raftify.monitoring.console import _message_of
-from raftify.monitoring.poller import ClusterPoller
-from raftify_objects.cli.releases import DataStatus
-from raftify_objects.api.json_calls import JsonCommands, read_json
-from raftify_objects.leader.calls.json_calls import JsonAnswer
-from raftify_objects.prefixes import RELAY_PREFIX
-from raftify_objects.upgrades.passes import StepLimits
-from raftify.testing.simulation import SimulatedNode
-from raftify.wire.problem import ProblemKind
+from addons.objects.tests.support.states import (
+    Members,
+    SimulatedClient,
+    replicated,
+    spend,
+    stored_job,
+)
 from addons.objects.tests.upgrades.rollouts import (
     COUNT,
     V1,
@@ -46,13 +30,20 @@ from addons.objects.tests.upgrades.rollouts import (
     leader_in,
     stored_shape,
 )
-from addons.objects.tests.support.states import (
-    Members,
-    SimulatedClient,
-    replicated,
-    spend,
-    stored_job,
-)
+from raftify.callers import Caller
+from raftify.errors import PermissionDenied, ShapeMismatch, Upgrading
+from raftify.monitoring.console import _message_of
+from raftify.monitoring.poller import ClusterPoller
+from raftify.testing.simulation import SimulatedNode
+from raftify.wire.problem import ProblemKind
+from raftify_objects import Migration, State, StoredAs, Table, command, context, effect
+from raftify_objects.api.json_calls import JsonCommands, read_json
+from raftify_objects.cli.releases import DataStatus
+from raftify_objects.errors import ChangesLost, UpgradeRefused
+from raftify_objects.host.service_calls import Leadership
+from raftify_objects.leader.calls.json_calls import JsonAnswer
+from raftify_objects.prefixes import RELAY_PREFIX
+from raftify_objects.upgrades.passes import StepLimits
 
 pytestmark = pytest.mark.slow
 

@@ -6,14 +6,14 @@ import asyncio
 
 import pytest
 
-from raftify_objects.errors import UpgradeRefused
-from raftify.errors import Upgrading
-from raftify_objects.host.service_calls import Leadership
-from raftify_objects.upgrades.passes import StepLimits
-from raftify.wire.problem import ProblemKind
+from addons.objects.tests.support.states import Members, SimulatedClient, replicated
 from addons.objects.tests.upgrades.rollouts import leader_in
 from addons.objects.tests.upgrades.shops import Shop, ThirdShop, contents, third_contents
-from addons.objects.tests.support.states import Members, SimulatedClient, replicated
+from raftify.errors import Upgrading
+from raftify.wire.problem import ProblemKind
+from raftify_objects.errors import UpgradeRefused
+from raftify_objects.host.service_calls import Leadership
+from raftify_objects.upgrades.passes import StepLimits
 
 
 @replicated(Shop, size=1)

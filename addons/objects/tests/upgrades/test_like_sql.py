@@ -10,13 +10,11 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import Table
-from raftify_objects import each
-from raftify.errors import ConfigError
-from raftify_objects.errors import UpgradeRefused
-from addons.objects.tests.upgrades.shops import release
 from addons.objects.tests.support.states import Site
+from addons.objects.tests.upgrades.shops import release
+from raftify.errors import ConfigError
+from raftify_objects import Migration, Table, each
+from raftify_objects.errors import UpgradeRefused
 
 
 @dataclass

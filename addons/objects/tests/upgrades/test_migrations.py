@@ -12,18 +12,13 @@ from typing import Annotated, Any
 import pydantic
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import context
-from raftify_objects import each
+from addons.objects.tests.support.states import Site
+from addons.objects.tests.upgrades.shops import Shop, release
 from raftify.errors import ConfigError
+from raftify_objects import Migration, State, StoredAs, Table, context, each
 from raftify_objects.errors import UpgradeRefused
 from raftify_objects.state.transaction import MAX_TRANSACTION_BYTES
 from raftify_objects.testing import upgraded
-from addons.objects.tests.upgrades.shops import Shop, release
-from addons.objects.tests.support.states import Site
 
 
 def converted(convert: Callable[[Any, int, int], None], hint: Any = int, **options: bool) -> Site:

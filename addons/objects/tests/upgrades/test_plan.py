@@ -9,17 +9,11 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import each
-from raftify_objects.errors import UpgradeRefused
-from raftify.errors import Upgrading
-from addons.objects.tests.upgrades.shops import contents, dropping, release
 from addons.objects.tests.support.states import Site
+from addons.objects.tests.upgrades.shops import contents, dropping, release
+from raftify.errors import Upgrading
+from raftify_objects import Migration, State, StoredAs, Table, command, context, each
+from raftify_objects.errors import UpgradeRefused
 
 AnyTable: Any = Table
 List: Any = list

@@ -7,16 +7,14 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify.errors import UnsupportedCommand
-from raftify_objects.errors import UpgradeRefused
-from raftify.monitoring.prometheus import _samples
-from raftify_objects.upgrades.passes import StepLimits
-from raftify.testing.simulation import SimulatedNode
-from addons.objects.tests.upgrades.rollouts import V1, V3, NumberedItems, Store, install, leader_in
 from addons.objects.tests.support.states import Members, replicated
+from addons.objects.tests.upgrades.rollouts import V1, V3, NumberedItems, Store, install, leader_in
+from raftify.errors import UnsupportedCommand
+from raftify.monitoring.prometheus import _samples
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects import Migration, StoredAs, Table
+from raftify_objects.errors import UpgradeRefused
+from raftify_objects.upgrades.passes import StepLimits
 
 
 @StoredAs("V1")

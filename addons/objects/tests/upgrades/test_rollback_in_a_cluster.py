@@ -7,16 +7,10 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify import UnsupportedCommand
-from raftify_objects import command
-from raftify_objects import each
-from raftify_objects import query
-from raftify.errors import QueryFailed
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated
+from raftify import UnsupportedCommand
+from raftify.errors import QueryFailed
+from raftify_objects import Migration, State, StoredAs, Table, command, each, query
 
 
 @dataclass

@@ -10,13 +10,13 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
+from addons.objects.tests.support.states import Members, replicated
+from addons.objects.tests.upgrades.rollouts import V1, V3, Store, has_no_rest, install, leader_in
 from raftify.cli import status as command
 from raftify.cli.format import Decoders
-from raftify_objects.errors import UpgradeRefused
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
+from raftify_objects.errors import UpgradeRefused
 from raftify_objects.upgrades.passes import StepLimits
-from addons.objects.tests.upgrades.rollouts import V1, V3, Store, has_no_rest, install, leader_in
-from addons.objects.tests.support.states import Members, replicated
 
 pytestmark = pytest.mark.slow
 

@@ -9,18 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import Table
-from raftify_objects import each
-from raftify.errors import ShapeMismatch
-from raftify_objects.errors import UpgradeRefused
-from raftify.errors import Upgrading
-from raftify_objects.shapes.shape import Shape
-from raftify_objects.state.definition import definition_of
-from raftify_objects.store.overlay import Overlay
-from raftify_objects.store.records import COUNT, MAX_KEY_BYTES, PROGRESS, SHAPE
-from raftify_objects.upgrades.staging import is_staged
-from raftify_objects.upgrades.steps import Upgrade
+from addons.objects.tests.support.states import CONTEXT, Site
 from addons.objects.tests.upgrades.shops import (
     ExactPrices,
     NumberedUsers,
@@ -32,7 +21,15 @@ from addons.objects.tests.upgrades.shops import (
     release,
     third_contents,
 )
-from addons.objects.tests.support.states import CONTEXT, Site
+from raftify.errors import ShapeMismatch, Upgrading
+from raftify_objects import Migration, Table, each
+from raftify_objects.errors import UpgradeRefused
+from raftify_objects.shapes.shape import Shape
+from raftify_objects.state.definition import definition_of
+from raftify_objects.store.overlay import Overlay
+from raftify_objects.store.records import COUNT, MAX_KEY_BYTES, PROGRESS, SHAPE
+from raftify_objects.upgrades.staging import is_staged
+from raftify_objects.upgrades.steps import Upgrade
 
 
 def of_upgrade(site: Site) -> list[bytes]:

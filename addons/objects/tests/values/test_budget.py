@@ -16,12 +16,12 @@ from zoneinfo import ZoneInfo
 import pytest
 from msgspec import Raw, msgpack
 
+from addons.objects.tests.values.calls import call, taking
 from raftify.errors import UnsupportedCommand
 from raftify_objects.values.codec import Codec
 from raftify_objects.values.equality import call_digests
 from raftify_objects.values.forms import budget, zones
 from raftify_objects.values.forms.basic import ANY, pack
-from addons.objects.tests.values.calls import call, taking
 
 #: All have the hash 0.
 NUMBERS = [hash_info.modulus * n for n in range(1, 2000)]

@@ -21,12 +21,6 @@ import pytest
 from msgspec import msgpack
 from msgspec.msgpack import Ext
 
-from raftify.errors import ConfigError, MalformedMessage
-from raftify_objects.values.codec import Codec
-from raftify_objects.values.display import show_value
-from raftify_objects.values.forms.aliases import StoredAs
-from raftify_objects.values.forms.basic import MAX_DEPTH
-from raftify_objects.values.forms.scalars import Extension
 from addons.objects.tests.support.values.samples import (
     EXACT,
     PROFILE,
@@ -42,6 +36,12 @@ from addons.objects.tests.support.values.samples import (
     Tree,
     Vip,
 )
+from raftify.errors import ConfigError, MalformedMessage
+from raftify_objects.values.codec import Codec
+from raftify_objects.values.display import show_value
+from raftify_objects.values.forms.aliases import StoredAs
+from raftify_objects.values.forms.basic import MAX_DEPTH
+from raftify_objects.values.forms.scalars import Extension
 
 
 @pytest.mark.parametrize(("hint", "value"), EXACT, ids=lambda part: f"{part}"[:30].split("(")[0])

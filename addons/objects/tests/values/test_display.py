@@ -14,13 +14,13 @@ import pytest
 from hypothesis import HealthCheck, given, reject, settings
 from hypothesis import strategies as st
 
+from addons.objects.tests.support.values.generated import LEAVES, Hint, Source, hints
+from addons.objects.tests.support.values.samples import BERLIN, Color
 from raftify.errors import ConfigError, MalformedMessage
 from raftify_objects.values.codec import Codec
 from raftify_objects.values.display import parse_bound, show_key, show_value
 from raftify_objects.values.forms.basic import TypeLayout, pack
 from raftify_objects.values.keys import KeyCodec
-from addons.objects.tests.support.values.generated import LEAVES, Hint, Source, hints
-from addons.objects.tests.support.values.samples import BERLIN, Color
 
 
 class Login(pydantic.BaseModel, extra="allow"):

@@ -12,15 +12,15 @@ import pydantic
 import pytest
 from msgspec.msgpack import Ext
 
-from raftify_objects import StoredAs
+from addons.objects.tests.support.values.generated import describe
 from raftify.errors import MalformedMessage
 from raftify.errors.tracebacks import place_of
+from raftify_objects import StoredAs
 from raftify_objects.values.codec import Codec, unpack
 from raftify_objects.values.forms.basic import MAX_DEPTH, Mismatch, pack
 from raftify_objects.values.forms.classes import Purpose
 from raftify_objects.values.forms.generated import field_writer
 from raftify_objects.values.limits import is_within_limits
-from addons.objects.tests.support.values.generated import describe
 
 HINTS = [int, float, str | None, int | bool, Any, Decimal, datetime, list[int], list[str | None]]
 SCALARS = [

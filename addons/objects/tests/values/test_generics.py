@@ -13,15 +13,12 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType, TypedDict
 
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import query
+from addons.objects.tests.support.values.samples import Account, Box, Page
+from addons.objects.tests.values.calls import call, method, taking
 from raftify.errors import ConfigError
+from raftify_objects import State, Table, command, query
 from raftify_objects.state.definition import definition_of
 from raftify_objects.values.codec import Codec
-from addons.objects.tests.values.calls import call, method, taking
-from addons.objects.tests.support.values.samples import Account, Box, Page
 
 T = TypeVar("T")
 K = TypeVar("K", bound=str)

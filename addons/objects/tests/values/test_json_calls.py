@@ -20,12 +20,11 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
-from raftify import ConfigError
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify import UnsupportedCommand
-from raftify_objects import command
+from addons.objects.tests.stores import CONTEXT, Records
+from addons.objects.tests.support.states import NotEnoughMoney
+from addons.objects.tests.values.calls import method, taking
+from raftify import ConfigError, UnsupportedCommand
+from raftify_objects import State, StoredAs, Table, command
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.transaction import run_command
 from raftify_objects.store.records import Changes
@@ -34,9 +33,6 @@ from raftify_objects.values.equality import call_digests
 from raftify_objects.values.forms.classes import OMITTED
 from raftify_objects.values.json_calls import MethodJson, Parameter, show_exception
 from raftify_objects.values.methods import Method, split_call
-from addons.objects.tests.stores import CONTEXT, Records
-from addons.objects.tests.values.calls import method, taking
-from addons.objects.tests.support.states import NotEnoughMoney
 
 BERLIN = ZoneInfo("Europe/Berlin")
 

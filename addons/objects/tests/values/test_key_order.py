@@ -12,8 +12,7 @@ import pydantic
 import pytest
 
 from raftify import ConfigError
-from raftify_objects import State
-from raftify_objects import Table
+from raftify_objects import State, Table
 from raftify_objects.state.definition import definition_of
 from raftify_objects.watch.change import watched_keys
 

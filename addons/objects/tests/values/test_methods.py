@@ -15,16 +15,18 @@ import pydantic
 import pytest
 from msgspec import Meta, msgpack
 
+from addons.objects.tests.values.calls import call, method, taking
+from raftify.errors import (
+    ConfigError,
+    OutcomeUnknown,
+    QuotaExceeded,
+    RaftifyError,
+    UnsupportedCommand,
+)
 from raftify_objects.errors import CommandFailed
-from raftify.errors import ConfigError
-from raftify.errors import OutcomeUnknown
-from raftify.errors import QuotaExceeded
-from raftify.errors import RaftifyError
-from raftify.errors import UnsupportedCommand
 from raftify_objects.state.state import command
 from raftify_objects.values.forms.aliases import StoredAs
 from raftify_objects.values.methods import Method, encode_failure, split_call
-from addons.objects.tests.values.calls import call, method, taking
 
 
 class Price(pydantic.BaseModel):

@@ -16,12 +16,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from addons.objects.tests.support.values.generated import Hint, Source, hints
 from raftify_objects import StoredAs
 from raftify_objects.values.codec import Codec, unpack
 from raftify_objects.values.forms.basic import layouts_of
 from raftify_objects.values.forms.classes import FieldsForm
 from raftify_objects.values.plain import objects_in
-from addons.objects.tests.support.values.generated import Hint, Source, hints
 
 FACTOR = int(os.environ.get("PLAIN_FACTOR", "1"))
 

@@ -14,10 +14,10 @@ import pytest
 from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
+from addons.objects.tests.values.calls import call, taking
 from raftify.errors import ConfigError, UnsupportedCommand
 from raftify_objects.values.codec import Codec
 from raftify_objects.values.methods import split_call
-from addons.objects.tests.values.calls import call, taking
 
 PAST = datetime(2000, 1, 1, tzinfo=UTC)
 FUTURE = datetime(2999, 1, 1, tzinfo=UTC)

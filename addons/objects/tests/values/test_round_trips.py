@@ -19,12 +19,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftify import ConfigError
-from raftify_objects import State
-from raftify_objects import Table
-from raftify import UnsupportedCommand
-from raftify_objects import command
-from raftify_objects import query
 from addons.objects.tests.support.values.generated import (
     BYTES,
     FORMS,
@@ -43,6 +37,8 @@ from addons.objects.tests.support.values.generated import (
     named_tuple,
 )
 from addons.objects.tests.support.values.samples import Color
+from raftify import ConfigError, UnsupportedCommand
+from raftify_objects import State, Table, command, query
 
 FACTOR = int(os.environ.get("ROUND_TRIP_FACTOR", "1"))
 

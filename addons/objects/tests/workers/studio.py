@@ -5,12 +5,7 @@ from __future__ import annotations
 import os
 import time
 
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
+from raftify_objects import State, Table, command, context, effect, query
 
 
 @effect(workers=True, concurrency=2)

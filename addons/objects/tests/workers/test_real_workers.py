@@ -12,25 +12,22 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Client
-from raftify import Config
-from raftify_objects import Node
-from raftify import TlsConfig
-from raftify import blocking
+from addons.objects.tests.support.states import stored_job
+from addons.objects.tests.workers.studio import Darkroom, develop_photo, frame_photo, mail_photo
+from raftify import Config, TlsConfig, blocking
 from raftify.cli.main import EXIT_OK, EXIT_USAGE
 from raftify.concurrency.tasks import settle
 from raftify.errors import ConfigError, NodeStopped, PermissionDenied, TransportError
+from raftify.transport.connection.authority import Authority
+from raftify_objects import Client, Node
 from raftify_objects.server.node import ServedNode
 from raftify_objects.store.jobs import JobState
 from raftify_objects.testing import MemoryCluster
-from raftify.transport.connection.authority import Authority
-from addons.objects.tests.workers.studio import Darkroom, develop_photo, frame_photo, mail_photo
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.process_tree import children
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
-from addons.objects.tests.support.states import stored_job
 
 pytestmark = pytest.mark.real
 MODULE = "addons.objects.tests.workers.studio"

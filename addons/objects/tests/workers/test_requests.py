@@ -13,11 +13,9 @@ from typing import Annotated, Any
 import pytest
 from msgspec import Meta, msgpack, structs
 
-from raftify_objects import EffectFailure
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
+from addons.objects.tests.stepper import Notes, Stepper
 from raftify.errors import ConfigError, Rejected
+from raftify_objects import EffectFailure, command, context, effect
 from raftify_objects.api.worker import decode_answer, decode_taken
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.steps import EndEffect
@@ -37,9 +35,8 @@ from raftify_objects.state.definition import definition_of
 from raftify_objects.state.transaction import CommandOutcome
 from raftify_objects.store.jobs import JobRecord, JobState, QueueStarts
 from raftify_objects.store.records import Changes
-from raftify_objects.values.forms.classes import DIFFERENCES
 from raftify_objects.testing import Clock
-from addons.objects.tests.stepper import Notes, Stepper
+from raftify_objects.values.forms.classes import DIFFERENCES
 
 ANN = b"a" * 16
 BOB = b"b" * 16

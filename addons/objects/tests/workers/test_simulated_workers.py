@@ -13,16 +13,16 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import each
-from raftify_objects import effect
+from addons.objects.tests.support.states import (
+    Members,
+    SimulatedClient,
+    replicated,
+    spend,
+    stored_job,
+)
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable, DeadlineExceeded, NoLeader, Rejected
+from raftify_objects import Migration, State, StoredAs, Table, command, context, each, effect
 from raftify_objects.api.member import Member
 from raftify_objects.api.worker import decode_taken
 from raftify_objects.jobs.workers.due_jobs import due_jobs_request
@@ -34,13 +34,6 @@ from raftify_objects.jobs.workers.requests import (
 )
 from raftify_objects.prefixes import ADMINISTRATOR_PREFIX, WORK_PREFIX
 from raftify_objects.upgrades.passes import StepLimits
-from addons.objects.tests.support.states import (
-    Members,
-    SimulatedClient,
-    replicated,
-    spend,
-    stored_job,
-)
 
 #: The events of all calls of `encode_film`.
 events: list[str] = []
@@ -525,7 +518,9 @@ async def test_a_member_that_starts_with_paused_jobs_gives_none_to_a_worker(
     member = members.callers[node]
     assert node.process is not None
     assert member._service is not None
-    with patch("raftify.extensions.ServiceCalls.request", side_effect=NoLeader("not yet")):
+    with patch(
+        "raftify_objects.host.service_calls.ServiceCalls.request", side_effect=NoLeader("not yet")
+    ):
         node.process.run(member._service.pause_jobs)
         await asyncio.sleep(0.01)
     async with worker(members):

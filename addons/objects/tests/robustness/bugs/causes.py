@@ -9,10 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from raftify import QueryFailed
-from raftify.concurrency.tasks import settle
 from addons.objects.tests.robustness.bugs.cluster import Cluster
 from addons.objects.tests.robustness.bugs.state import EFFECT_TIMEOUT, TIMERS, Shop
+from raftify import QueryFailed
+from raftify.concurrency.tasks import settle
 
 #: The number of concurrent calls of a query with a bug.
 _READERS = 4

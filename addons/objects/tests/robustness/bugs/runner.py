@@ -10,10 +10,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from raftify.errors import RaftifyError
 from addons.objects.tests.robustness.bugs.causes import BUGS, Bug
 from addons.objects.tests.robustness.bugs.cluster import Cluster, open_cluster
 from addons.objects.tests.robustness.bugs.state import PERIOD, Shop
+from raftify.errors import RaftifyError
 
 #: Seconds between two healthy calls, and between two samples of the memory.
 _PAUSE_SECONDS = 0.05

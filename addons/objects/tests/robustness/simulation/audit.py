@@ -13,9 +13,12 @@ from typing import Any, cast
 
 from msgspec import msgpack
 
+from addons.objects.tests.robustness.simulation.depot import DEPOT, Depot, Outside, Overdrawn
+from addons.objects.tests.robustness.simulation.job_audit import Clocks, JobAudit, Note, check
+from addons.objects.tests.robustness.simulation.lease_audit import LockAudit, WorkerAudit
+from addons.objects.tests.support.states import all_records
+from raftify_objects.errors import CommandFailed, LeaseLost
 from raftify_objects.host.service import split_request
-from raftify_objects.errors import CommandFailed
-from raftify_objects.errors import LeaseLost
 from raftify_objects.jobs.workers.requests import WorkRequest, decode_work_request
 from raftify_objects.leader.calls.fences import split_fence
 from raftify_objects.leader.executor import Batch, Executor, ExecutorJob, Request
@@ -37,10 +40,6 @@ from raftify_objects.store.records import (
 )
 from raftify_objects.store.replica import Replica
 from raftify_objects.values.methods import Method, split_call
-from addons.objects.tests.robustness.simulation.depot import DEPOT, Depot, Outside, Overdrawn
-from addons.objects.tests.robustness.simulation.job_audit import Clocks, JobAudit, Note, check
-from addons.objects.tests.robustness.simulation.lease_audit import LockAudit, WorkerAudit
-from addons.objects.tests.support.states import all_records
 
 #: The exceptions that are the result of a transaction.
 FAILURES = (Overdrawn, CommandFailed, LeaseLost)

@@ -14,6 +14,19 @@ from itertools import accumulate
 from random import Random
 from typing import Any
 
+from addons.objects.tests.robustness.simulation.audit import FAILURES, Audit, AuditedExecutor
+from addons.objects.tests.robustness.simulation.depot import DICE, Depot, NewDepot, draw_call
+from addons.objects.tests.robustness.simulation.job_audit import check
+from addons.objects.tests.robustness.simulation.lease_users import lease_users, repeatable_workers
+from addons.objects.tests.support.states import (
+    SimulatedClient,
+    SimulatedMember,
+    SimulatedRunner,
+    all_records,
+    replace_records,
+    replica_of,
+    set_wall_clock,
+)
 from raftify.core.types import Entry, EntryType
 from raftify.errors import (
     LocalApplyPending,
@@ -26,13 +39,6 @@ from raftify.errors import (
     Rejected,
     TransportError,
 )
-from raftify_objects.api.caller import StateCaller
-from raftify_objects.jobs.interventions import Operate
-from raftify_objects.jobs.operation import operate_request
-from raftify_objects.leader.executor import Executor
-from raftify_objects.leader.pipeline import _QUOTA_SECONDS
-from raftify_objects.store.jobs import Jobs
-from raftify_objects.store.replica import Replica
 from raftify.sessions import Rejection, without_header
 from raftify.testing import fault_injection
 from raftify.testing.errors import CheckFailed
@@ -51,23 +57,18 @@ from raftify.testing.fault_injection.runner import run
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
 from raftify.testing.simulation.trace import Trace
+from raftify_objects.api.caller import StateCaller
+from raftify_objects.host.extension import calls_of
+from raftify_objects.jobs.interventions import Operate
+from raftify_objects.jobs.operation import operate_request
+from raftify_objects.leader.executor import Executor
+from raftify_objects.leader.pipeline import _QUOTA_SECONDS
+from raftify_objects.store.jobs import Jobs
+from raftify_objects.store.replica import Replica
 from tests.robustness.simulation import requests
 from tests.robustness.simulation.checkers import RemovalChecker
 from tests.robustness.simulation.membership_changes import Change, MembershipNemesis
-from addons.objects.tests.robustness.simulation.audit import FAILURES, Audit, AuditedExecutor
-from addons.objects.tests.robustness.simulation.depot import DICE, Depot, NewDepot, draw_call
-from addons.objects.tests.robustness.simulation.job_audit import check
-from addons.objects.tests.robustness.simulation.lease_users import lease_users, repeatable_workers
 from tests.robustness.simulation.session_expiry import SessionExpiryNemesis
-from addons.objects.tests.support.states import (
-    SimulatedClient,
-    SimulatedMember,
-    SimulatedRunner,
-    all_records,
-    replace_records,
-    replica_of,
-    set_wall_clock,
-)
 
 #: The errors that the faults explain.
 _EXPECTED = (ProposalDropped, OutcomeUnknown, NodeStopped, TransportError, TimeoutError)
@@ -319,7 +320,7 @@ async def paused_jobs(context: RunContext, random: Random) -> None:
 
 async def _operate(node: SimulatedNode[Any], step: Operate) -> None:
     with suppress(RaftifyError):
-        await node.call(lambda raft: raft.extension.request(operate_request(step)))
+        await node.call(lambda raft: calls_of(raft).request(operate_request(step)))
 
 
 async def slow_threads(context: RunContext, random: Random) -> None:

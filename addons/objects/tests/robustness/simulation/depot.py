@@ -8,17 +8,10 @@ from datetime import timedelta
 from random import Random
 from typing import Any, NamedTuple
 
-from raftify_objects import EffectFailure
-from raftify_objects import Locks
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
-from raftify_objects.state.definition import definition_of
 from addons.objects.tests.robustness.simulation.job_audit import JobAudit
 from addons.objects.tests.support.states import spend
+from raftify_objects import EffectFailure, Locks, StoredAs, Table, command, context, effect, query
+from raftify_objects.state.definition import definition_of
 
 #: Two executions of a call get different values from it. A run seeds it, so that it is repeatable.
 DICE = Random()

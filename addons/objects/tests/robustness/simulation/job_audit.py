@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 from msgspec import msgpack
 
-from raftify_objects import EffectFailure
 from raftify.concurrency.wall_clock import FIRST_SET_TIME, MAX_SKEW
+from raftify.testing.errors import CheckFailed
+from raftify_objects import EffectFailure
 from raftify_objects.store.jobs import (
     PERIODIC_PREFIX,
     RECORDS,
@@ -27,7 +28,6 @@ from raftify_objects.store.jobs import (
 )
 from raftify_objects.store.records import FRAMEWORK, Changes, Reader, after_prefix
 from raftify_objects.values.methods import split_call
-from raftify.testing.errors import CheckFailed
 
 #: A method of `JobAudit`, and its arguments.
 Note = tuple[Callable[..., None], tuple[object, ...]]

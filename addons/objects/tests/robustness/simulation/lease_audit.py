@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 
+from addons.objects.tests.robustness.simulation.depot import DEPOT, PRINT_TIMEOUT, Depot, Update
+from addons.objects.tests.robustness.simulation.job_audit import check
 from raftify_objects.jobs.workers.requests import (
     JobRequest,
     RenewJob,
@@ -24,8 +26,6 @@ from raftify_objects.state.context import Context
 from raftify_objects.state.transaction import run_function
 from raftify_objects.store.jobs import RECORDS, JobRecord, JobState, decode_job
 from raftify_objects.store.records import Changes, Reader
-from addons.objects.tests.robustness.simulation.depot import DEPOT, PRINT_TIMEOUT, Depot, Update
-from addons.objects.tests.robustness.simulation.job_audit import check
 
 #: Seconds by which the rounding of the stored times can shorten a lease.
 _PRECISION = 1e-5

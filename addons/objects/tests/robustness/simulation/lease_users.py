@@ -14,22 +14,18 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from raftify_objects import HeldLock
-from raftify.concurrency.tasks import settle
-from raftify_objects.errors import LeaseLost
-from raftify.errors import NodeStopped
-from raftify.errors import OutcomeUnknown
-from raftify.errors import Rejected
-from raftify.errors import TransportError
-from raftify_objects.errors import WaitTimeout
-from raftify_objects.api import worker
-from raftify_objects.jobs.workers.requests import TakeJobs, decode_work_request
-from raftify.testing.fault_injection import Actor, RunContext, sleep_until_end
-from raftify.testing.simulation import SimulatedNode
-from raftify.testing.simulation.process import Process
 from addons.objects.tests.robustness.simulation.audit import FAILURES, Audit
 from addons.objects.tests.robustness.simulation.depot import Depot, Update, print_letter
 from addons.objects.tests.support.states import SimulatedClient
+from raftify.concurrency.tasks import settle
+from raftify.errors import NodeStopped, OutcomeUnknown, Rejected, TransportError
+from raftify.testing.fault_injection import Actor, RunContext, sleep_until_end
+from raftify.testing.simulation import SimulatedNode
+from raftify.testing.simulation.process import Process
+from raftify_objects import HeldLock
+from raftify_objects.api import worker
+from raftify_objects.errors import LeaseLost, WaitTimeout
+from raftify_objects.jobs.workers.requests import TakeJobs, decode_work_request
 
 #: The errors that the faults explain.
 _EXPECTED = (Rejected, OutcomeUnknown, NodeStopped, TransportError, TimeoutError)

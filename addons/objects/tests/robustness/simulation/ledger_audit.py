@@ -18,6 +18,10 @@ from typing import Any
 
 from msgspec import msgpack
 
+from addons.objects.tests.robustness.simulation.audit import Records
+from addons.objects.tests.robustness.simulation.job_audit import check
+from addons.objects.tests.robustness.simulation.ledgers import BAD_CARD, RELEASES, Row
+from addons.objects.tests.support.states import all_records
 from raftify_objects.shapes.shape import Shape
 from raftify_objects.state.context import Context
 from raftify_objects.state.definition import definition_of
@@ -37,10 +41,6 @@ from raftify_objects.store.records import (
 )
 from raftify_objects.store.replica import Replica
 from raftify_objects.upgrades.staging import is_staged
-from addons.objects.tests.robustness.simulation.audit import Records
-from addons.objects.tests.robustness.simulation.job_audit import check
-from addons.objects.tests.robustness.simulation.ledgers import BAD_CARD, RELEASES, Row
-from addons.objects.tests.support.states import all_records
 
 #: By release: its version, the number of its indexes, and the newest release of its version.
 VERSIONS = (1, 1, 2, 2, 3)

@@ -16,17 +16,19 @@ import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from raftify_objects import Index
-from raftify_objects import Migration
-from raftify_objects import NotUnique
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import each
-from raftify_objects import index
-from raftify_objects import query
+from raftify_objects import (
+    Index,
+    Migration,
+    NotUnique,
+    State,
+    StoredAs,
+    Table,
+    command,
+    context,
+    each,
+    index,
+    query,
+)
 
 BAD_CARD = 13
 #: The number, the balance and the card of an account.

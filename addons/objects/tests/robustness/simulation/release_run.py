@@ -22,7 +22,10 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from raftify_objects import NotUnique
+from addons.objects.tests.robustness.simulation.job_audit import check
+from addons.objects.tests.robustness.simulation.ledger_audit import LedgerAudit
+from addons.objects.tests.robustness.simulation.ledgers import RELEASES, Ledger, Listing
+from addons.objects.tests.support.states import SimulatedMember, replica_of
 from raftify.core.types import Entry, EntryType
 from raftify.errors import (
     LocalApplyPending,
@@ -33,9 +36,6 @@ from raftify.errors import (
     ShapeMismatch,
     TransportError,
 )
-from raftify_objects.jobs.timers import sweeps
-from raftify_objects.upgrades import steps
-from raftify_objects.upgrades.passes import StepLimits
 from raftify.sessions import Rejection, without_header
 from raftify.testing import fault_injection
 from raftify.testing.fault_injection import Actor, Fault, RunContext, RunReport, sleep_until_end
@@ -47,11 +47,11 @@ from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
 from raftify.testing.simulation.trace import Trace
+from raftify_objects import NotUnique
+from raftify_objects.jobs.timers import sweeps
+from raftify_objects.upgrades import steps
+from raftify_objects.upgrades.passes import StepLimits
 from tests.robustness.simulation import requests
-from addons.objects.tests.robustness.simulation.job_audit import check
-from addons.objects.tests.robustness.simulation.ledger_audit import LedgerAudit
-from addons.objects.tests.robustness.simulation.ledgers import RELEASES, Ledger, Listing
-from addons.objects.tests.support.states import SimulatedMember, replica_of
 
 #: The errors that the faults and the releases explain.
 _EXPECTED = (Rejected, ShapeMismatch, OutcomeUnknown, NodeStopped, TransportError, TimeoutError)

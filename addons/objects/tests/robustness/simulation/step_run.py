@@ -16,17 +16,17 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
+from addons.objects.tests.robustness.simulation.audit import Audit, AuditedExecutor, outcome_of
+from addons.objects.tests.robustness.simulation.depot import DEPOT, DICE, draw_call
 from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.errors import RejectEntry
+from raftify.sessions import OPEN_ENTRY
+from raftify.testing.errors import CheckFailed
 from raftify_objects.leader.executor import Batch, ExecutorJob, Request
 from raftify_objects.leader.sessions import Refusal
 from raftify_objects.store.records import StoreReader
 from raftify_objects.store.replica import Replica
 from raftify_objects.values.methods import Method
-from raftify.sessions import OPEN_ENTRY
-from raftify.testing.errors import CheckFailed
-from addons.objects.tests.robustness.simulation.audit import Audit, AuditedExecutor, outcome_of
-from addons.objects.tests.robustness.simulation.depot import DEPOT, DICE, draw_call
 
 _STEPS = 300
 

@@ -10,13 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from raftify.errors import Overloaded
-from raftify_objects.leader import executor, watchdog
-from raftify_objects.store.replica import Replica
-from raftify.testing.errors import CheckFailed
-from raftify.testing.fault_injection import Actor
-from raftify.testing.fault_injection.faults import slow_disk
-from raftify.testing.simulation import SimulatedNode
 from addons.objects.tests.robustness.simulation import release_run, variants
 from addons.objects.tests.robustness.simulation.cluster_run import (
     _Caller,
@@ -31,8 +24,15 @@ from addons.objects.tests.robustness.simulation.depot import Depot
 from addons.objects.tests.robustness.simulation.lease_users import Worker
 from addons.objects.tests.robustness.simulation.step_run import run_steps
 from addons.objects.tests.robustness.simulation.variants import Variant
-from addons.objects.tests.support.states import SimulatedClient
 from addons.objects.tests.support.replicas import free_in_small_steps
+from addons.objects.tests.support.states import SimulatedClient
+from raftify.errors import Overloaded
+from raftify.testing.errors import CheckFailed
+from raftify.testing.fault_injection import Actor
+from raftify.testing.fault_injection.faults import slow_disk
+from raftify.testing.simulation import SimulatedNode
+from raftify_objects.leader import executor, watchdog
+from raftify_objects.store.replica import Replica
 
 
 def test_a_cluster_run_passes() -> None:

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 from msgspec import msgpack, structs
 
-from raftify_objects.host.service_calls import Leadership
+from raftify.sessions import OPEN_ENTRY
 from raftify_objects.api.caller import StateCaller
+from raftify_objects.host.service_calls import Leadership
 from raftify_objects.jobs import idempotency
 from raftify_objects.jobs.effect_runs import EffectRuns
 from raftify_objects.jobs.steps import EndEffect, JobStep, StepTransaction
@@ -24,7 +25,6 @@ from raftify_objects.store.overlay import Overlay
 from raftify_objects.store.records import ChangeEntry, Changes, Head
 from raftify_objects.store.replica import Replica
 from raftify_objects.values.methods import is_failure
-from raftify.sessions import OPEN_ENTRY
 
 Variant = Callable[[pytest.MonkeyPatch], None]
 

@@ -19,12 +19,9 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify.errors.debuggers import is_debugging, wait_with_limit
 from addons.objects.tests.server.debugging import debugged
+from raftify.errors.debuggers import is_debugging, wait_with_limit
+from raftify_objects import CommandFailed, State, Table, command
 from tests.support.ports import free_address, free_port
 
 pytestmark = pytest.mark.real

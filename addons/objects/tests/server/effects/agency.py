@@ -7,10 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from addons.objects.tests.server.errands import Errands
+from raftify.wire.problem import ProblemKind
 from raftify_objects import Node
 from raftify_objects.store.jobs import JobRecord, Jobs
-from raftify.wire.problem import ProblemKind
-from addons.objects.tests.server.errands import Errands
 
 
 async def until(condition: Callable[[], object]) -> None:

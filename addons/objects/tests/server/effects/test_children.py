@@ -15,16 +15,16 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from addons.objects.tests.server import errands
+from addons.objects.tests.server.effects.agency import Agency, count_descriptors, exists, until
+from addons.objects.tests.server.errands import Errands, runs_in
+from addons.objects.tests.server.single import single
 from raftify import Config, RaftConfig
 from raftify.config.secret import generate_secret
 from raftify_objects.server import effects
 from raftify_objects.server.child import Child
 from raftify_objects.server.node import ServedNode
 from raftify_objects.store.jobs import JobState
-from addons.objects.tests.server import errands
-from addons.objects.tests.server.effects.agency import Agency, count_descriptors, exists, until
-from addons.objects.tests.server.errands import Errands, runs_in
-from addons.objects.tests.server.single import single
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture

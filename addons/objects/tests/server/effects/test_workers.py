@@ -14,14 +14,13 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftify_objects import Client
-from raftify import Config
-from raftify_objects import Node
-from raftify.cli.main import EXIT_FAILED, EXIT_OK
-from raftify.errors import CodeUnavailable
 from addons.objects.tests.server import errands
 from addons.objects.tests.server.effects.agency import Agency, exists, until
 from addons.objects.tests.server.errands import Errands, runs_in
+from raftify import Config
+from raftify.cli.main import EXIT_FAILED, EXIT_OK
+from raftify.errors import CodeUnavailable
+from raftify_objects import Client, Node
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc, program
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture

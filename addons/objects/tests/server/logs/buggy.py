@@ -21,16 +21,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from raftify_objects import CommandFailed
-from raftify import Config
-from raftify_objects import Node
-from raftify import QueryFailed
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
+from raftify import Config, QueryFailed
 from raftify.cluster import bootstrap as cluster_finder
+from raftify_objects import CommandFailed, Node, State, command, context, effect, query
 from raftify_objects.server.node import ServedNode
 
 LOGGER = logging.getLogger("buggy")

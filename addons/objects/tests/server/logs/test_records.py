@@ -14,17 +14,15 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftify_objects import CommandFailed
-from raftify import Config
-from raftify_objects import Node
-from raftify import QueryFailed
-from raftify_objects.server.node import ServedNode
 from addons.objects.tests.server.logs import buggy
 from addons.objects.tests.server.logs.buggy import Buggy, SoldOutError
+from addons.objects.tests.support.states import line_of, stored_job
+from raftify import Config, QueryFailed
+from raftify_objects import CommandFailed, Node
+from raftify_objects.server.node import ServedNode
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
-from addons.objects.tests.support.states import line_of, stored_job
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

@@ -13,9 +13,9 @@ from aiohttp.test_utils import TestServer
 
 from addons.objects.tests.server.logs import buggy
 from addons.objects.tests.server.logs.buggy import Buggy
+from addons.objects.tests.support.states import line_of
 from tests.support.ports import free_address
 from tests.support.programs import program
-from addons.objects.tests.support.states import line_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 

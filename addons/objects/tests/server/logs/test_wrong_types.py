@@ -9,14 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import CommandFailed
-from raftify_objects import Node
 from raftify import QueryFailed
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
+from raftify_objects import CommandFailed, Node, State, command, context, effect, query
 from tests.support.ports import free_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]

@@ -8,10 +8,7 @@ import signal
 import time
 from pathlib import Path
 
-from raftify_objects import State
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import query
+from raftify_objects import State, Table, command, query
 
 
 class Library(State):

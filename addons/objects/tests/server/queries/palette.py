@@ -8,14 +8,7 @@ from enum import StrEnum
 
 import pydantic
 
-from raftify_objects import Migration
-from raftify_objects import State
-from raftify_objects import StoredAs
-from raftify_objects import Table
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import each
-from raftify_objects import query
+from raftify_objects import Migration, State, StoredAs, Table, command, context, each, query
 
 #: The names of the functions that have run in this process.
 CALLS: list[str] = []

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from addons.objects.tests.server.queries.palette import CALLS, NextPalette, Palette
 from raftify import Config
 from raftify_objects.server.node import ServedNode
 from raftify_objects.store.pages import PageRequest, RecordPage
-from addons.objects.tests.server.queries.palette import CALLS, NextPalette, Palette
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until

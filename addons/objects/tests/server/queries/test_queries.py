@@ -13,11 +13,12 @@ from unittest.mock import AsyncMock
 import pytest
 import pytest_asyncio
 
-from raftify_objects import Client
-from raftify import Config
-from raftify_objects import Node
-from raftify import QueryFailed
+from addons.objects.tests.server.queries.library import Library
+from addons.objects.tests.server.single import single
+from raftify import Config, QueryFailed
 from raftify.errors import CodeUnavailable
+from raftify.wire.problem import ProblemKind
+from raftify_objects import Client, Node
 from raftify_objects.reads import MAX_SLOW
 from raftify_objects.server import queries
 from raftify_objects.server.channel import Channel
@@ -25,9 +26,6 @@ from raftify_objects.server.child import Child, ChildKind, Ending
 from raftify_objects.server.children import Pool
 from raftify_objects.store.lmdb.file import LmdbRecords
 from raftify_objects.values.methods import is_failure
-from raftify.wire.problem import ProblemKind
-from addons.objects.tests.server.queries.library import Library
-from addons.objects.tests.server.single import single
 from tests.support.programs import needs_proc, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until

@@ -10,13 +10,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftify_objects import EffectFailure
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import effect
-from raftify_objects import query
-from raftify_objects.server import children
 from addons.objects.tests.server.ledger import Ledger
+from raftify_objects import EffectFailure, command, context, effect, query
+from raftify_objects.server import children
 
 #: With this variable, a member runs like the first process of a container with `LIMIT` bytes.
 IN_CONTAINER = "HARMS_IN_CONTAINER"

@@ -12,13 +12,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from addons.objects.tests.server.hazards import Hazards
+from addons.objects.tests.server.single import single
 from raftify.node import periodic
+from raftify.wire.problem import ProblemKind
 from raftify_objects.leader import watchdog
 from raftify_objects.store.records import FileId
 from raftify_objects.store.replica import Replica
-from raftify.wire.problem import ProblemKind
-from addons.objects.tests.server.hazards import Hazards
-from addons.objects.tests.server.single import single
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 from tests.support.storage.other_programs import delete, replace_by_copy

@@ -14,11 +14,10 @@ from typing import NamedTuple
 import pytest
 import pytest_asyncio
 
-from raftify_objects import Client
-from raftify_objects import CommandFailed
-from raftify import QueryFailed
 from addons.objects.tests.server import member as member_program
 from addons.objects.tests.server.resources.harms import IN_CONTAINER, LIMIT, Harm, Harms
+from raftify import QueryFailed
+from raftify_objects import Client, CommandFailed
 from tests.support.ports import free_address
 from tests.support.process_tree import (
     TIMEOUT,

@@ -8,10 +8,7 @@ import time
 from datetime import timedelta
 from pathlib import Path
 
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import context
-from raftify_objects import query
+from raftify_objects import State, command, context, query
 
 HERE = Path(__file__).parent
 STARTED = time.time()

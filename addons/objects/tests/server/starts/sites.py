@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import raftify
-from raftify_objects import Client
-from raftify.wire.problem import ProblemKind
 from addons.objects.tests.server.starts import gate
 from addons.objects.tests.server.starts.gate import Gate
+from raftify.wire.problem import ProblemKind
+from raftify_objects import Client
 from tests.support.ports import free_address
 from tests.support.process_tree import TIMEOUT, children, eventually, is_alive
 from tests.support.programs import program, read_until

@@ -8,11 +8,10 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from raftify_objects import Client
-from raftify_objects import CommandFailed
-from raftify.errors import CodeUnavailable
 from addons.objects.tests.server.starts.gate import Gate
 from addons.objects.tests.server.starts.sites import Site, kill, open_site
+from raftify.errors import CodeUnavailable
+from raftify_objects import Client, CommandFailed
 from tests.support.process_tree import TIMEOUT, children
 from tests.support.programs import needs_proc
 

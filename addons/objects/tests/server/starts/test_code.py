@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from raftify import ConfigError
-from raftify_objects import State
-from raftify.concurrency.subprocesses import class_reference
-from raftify_objects.server.code import load_same_class, shapes_of
-from raftify_objects.state.definition import definition_of
 from addons.objects.tests.server import hazards
 from addons.objects.tests.server.hazards import Hazards
 from addons.objects.tests.server.single import single
+from raftify import ConfigError
+from raftify.concurrency.subprocesses import class_reference
+from raftify_objects import State
+from raftify_objects.server.code import load_same_class, shapes_of
+from raftify_objects.state.definition import definition_of
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc, program, read_until, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture

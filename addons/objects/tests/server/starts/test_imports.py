@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from raftify_objects import CommandFailed
-from raftify.errors import CodeUnavailable
 from addons.objects.tests.server.starts import gate
 from addons.objects.tests.server.starts.gate import Gate
 from addons.objects.tests.server.starts.sites import Site, kill, open_site
+from raftify.errors import CodeUnavailable
+from raftify_objects import CommandFailed
 from tests.support.process_tree import children, eventually, is_alive
 from tests.support.programs import needs_proc
 

@@ -12,9 +12,9 @@ import pytest
 
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable
+from raftify.testing.simulation.cluster import virtual_time
 from raftify_objects.server.child import ChildKind
 from raftify_objects.server.children import Pool
-from raftify.testing.simulation.cluster import virtual_time
 
 
 async def import_for_30_seconds() -> Any:

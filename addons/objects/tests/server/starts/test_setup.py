@@ -10,10 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify_objects import Node
-from raftify_objects import State
-from raftify_objects import command
-from raftify_objects import query
+from raftify_objects import Node, State, command, query
 from raftify_objects.server import children
 from raftify_objects.server.node import ServedNode
 from tests.support.ports import free_address

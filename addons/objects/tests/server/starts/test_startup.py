@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify_objects import Client
 from addons.objects.tests.server.starts.gate import Gate
+from raftify_objects import Client
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
 

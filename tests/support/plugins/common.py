@@ -1,0 +1,70 @@
+"""A pytest plugin with the settings and the fixtures of all tests, also those of an add-on."""
+
+from __future__ import annotations
+
+import gc
+import os
+import sys
+import threading
+from collections.abc import AsyncIterator, Generator, Iterator
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, settings
+
+# This import also compiles raftify once, before xdist starts its workers.
+from tests.support.local_cluster import LocalCluster, LocalNode
+
+# Config.load reads all variables RAFTIFY_* as settings, also in the programs that tests start.
+if "RAFTIFY_CONFORMANCE" in os.environ:
+    os.environ["CONFORMANCE_FILES"] = os.environ.pop("RAFTIFY_CONFORMANCE")
+
+# Tests do not measure time: the machine may be busy.
+settings.register_profile("raftify", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("raftify")
+
+# With the default of 700 objects, the garbage collector takes 7 % of the time of the tests.
+gc.set_threshold(20_000)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Hide the collected tests and their modules from the garbage collector.
+
+    They are never freed, and each full collection would need half a second to visit them.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[LocalNode]:
+    """The leader of a cluster of one real node."""
+    async with LocalCluster(tmp_path) as cluster:
+        yield await cluster.bootstrap()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _no_profile() -> None:
+    """A command without an address must not reach the developer's own cluster."""
+    for name in ("ADDRESS", "SECRET", "SECRET_FILE", "INSECURE"):
+        os.environ.pop(f"RAFTIFY_{name}", None)
+    os.environ["RAFTIFY_PROFILE"] = os.devnull
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _stop_the_blocking_api() -> Iterator[None]:
+    """End its thread. Later tests count threads, fork, and use gRPC on their own event loops."""
+    yield
+    loop_thread = sys.modules.get("raftify.blocking.loop_thread")
+    for thread in threading.enumerate():
+        if loop_thread and thread.name == loop_thread._LOOP_THREAD:
+            loop = loop_thread._PROCESS.loop()
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            loop.close()
+            loop_thread._PROCESS.reset()
