@@ -36,6 +36,7 @@ from raftify.cluster.changes import MembershipChanger
 from raftify.cluster.discovery import Discovery
 from raftify.cluster.first_membership import initialize
 from raftify.concurrency.tasks import Deadline
+from raftify.core.raw_node import RawNode
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
     PeerRejected,
@@ -82,7 +83,6 @@ class ClientHandlers:
         report: Callable[[], NodeReport],
     ) -> None:
         self._state = context.state
-        self._raw = context.raw
         self._queue = context.queue
         self._executor = context.loop_executor
         self._latencies = context.latencies
@@ -169,8 +169,8 @@ class ClientHandlers:
 
     async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
         async def bootstrap(first: Snapshot, timeout: float) -> None:
-            def start_log(future: asyncio.Future[None], _deadline: float) -> None:
-                self._ready_loop.bootstrap(first)
+            def start_log(raw: RawNode, future: asyncio.Future[None], _deadline: float) -> None:
+                self._ready_loop.bootstrap(raw, first)
                 future.set_result(None)
 
             await self._executor.submit(start_log, timeout, leader_only=False)
@@ -247,13 +247,13 @@ class ClientHandlers:
         await self._queue.put_message(message, timeout=timeout)
 
     async def ping(self, *, timeout: float) -> None:
-        await self._executor.call(self._raw.ping, timeout, leader_only=True)
+        await self._executor.call(lambda raw: raw.ping(), timeout, leader_only=True)
 
     async def step_down(self, *, timeout: float) -> None:
-        await self._executor.call(self._raw.step_down, timeout)
+        await self._executor.call(lambda raw: raw.step_down(), timeout)
 
     async def campaign(self, *, timeout: float) -> None:
-        await self._executor.call(self._raw.campaign, timeout)
+        await self._executor.call(lambda raw: raw.campaign(), timeout)
 
     # -- inspection -------------------------------------------------------------------------
 

@@ -160,14 +160,15 @@ class RaftNode(Generic[Machine_co]):
         #: The sender of the requests that this node's program makes.
         self.own_program = Caller(self.state.name if has_certificate else "", is_administrator=True)
         log = WriteBehindLog(storage, self._on_snapshot_missing)
-        self.context = self._create_context(log, transport, executors)
+        #: Only the parts of the ready loop get this object; see `RawNodeView`.
+        self._raw = self._create_raw_node(log)
+        self.context = self._create_context(transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
-        # Until something is applied, the first snapshot can still lack its state.
-        log.withholds_snapshot = lambda: self._runner.condition.is_wrong or not self.state.applied
         self._create_loop_parts(log)
         self._create_cluster_parts(cluster)
         self._create_status_parts()
         self._create_handlers()
+        self._connect_parts(log)
         #: The report from just before the storage was closed. `inspect` returns it afterwards.
         self._last_report: NodeReport | None = None
         #: The error with which the cluster has rejected this node permanently. `run` raises it.
@@ -200,19 +201,16 @@ class RaftNode(Generic[Machine_co]):
         state.first_readable_index = max(state.first_readable_index, committed)
         return state
 
-    def _create_context(
-        self, log: WriteBehindLog, transport: Transport, executors: Executors | None
-    ) -> NodeContext:
+    def _create_context(self, transport: Transport, executors: Executors | None) -> NodeContext:
         config, state = self.config, self.state
-        raw = self._create_raw_node(log)
         queue = ReadyLoopQueue(config.max_pending_requests, config.max_proposal_bytes)
         return NodeContext(
             config=config,
             state=state,
             storage=self.storage,
-            raw=raw,
+            raw=self._raw,
             queue=queue,
-            loop_executor=ReadyLoopExecutor(state, raw, queue),
+            loop_executor=ReadyLoopExecutor(state, self._raw, queue),
             transport=transport,
             addresses=PeerAddresses(state, transport, initial_peers_of(config)),
             activity=PeerActivity(state, config.election_timeout),
@@ -256,27 +254,29 @@ class RaftNode(Generic[Machine_co]):
         context, storage, runner, logger = self.context, self.storage, self._runner, self.logger
         self.quota = StorageQuota(context, runner.persistent)
         self._clock = LeaderClock(context, runner.sessions)
-        self._broadcaster = CommitBroadcaster(context)
-        self._requests = RequestQueue(context, self.quota, self._clock, self._broadcaster)
+        self._broadcaster = CommitBroadcaster(context, self._raw)
+        self._requests = RequestQueue(
+            context, self._raw, self.quota, self._clock, self._broadcaster
+        )
         self._writer = LogWriter(
             storage, context.executors.storage, self._on_persisted, context.latencies
         )
         self._applier = Applier(
             storage, runner, self._on_applied, self._on_restored, logger, context.latencies
         )
-        self.state.find_delay = partial(find_delay, self.state, runner, self._applier)
         self._conf_changes = ConfChangeApplier(
-            context.raw, self.state.membership, logger, self._applier.add_command
+            self._raw, self.state.membership, logger, self._applier.add_command
         )
         self._ready_loop = ReadyLoop(
             context,
+            self._raw,
             log=log,
             writer=self._writer,
             applier=self._applier,
             conf_changes=self._conf_changes,
             requests=self._requests,
             quota=self.quota,
-            pacer=CatchUpPacer(context),
+            pacer=CatchUpPacer(context, self._raw),
             slow_disks=SlowDisks(context, self._writer),
             broadcaster=self._broadcaster,
         )
@@ -291,8 +291,6 @@ class RaftNode(Generic[Machine_co]):
         self.extension = self._create_extension()
         self._turns = SnapshotTurns(context, runner, leader, transfer)
         self._snapshots = SnapshotManager(context, runner, self.quota, self._turns)
-        if runner.persistent is None:  # a persistent state begins with `reset`
-            self._applier.save_first_state = self._snapshots.save_first_state
         self._stop_snapshot = StopSnapshot(
             context, runner, self._applier, self._hash_check, self._snapshots, self.quota
         )
@@ -345,7 +343,6 @@ class RaftNode(Generic[Machine_co]):
             self._cpu_clock,
             self._can_serve,
         )
-        self._ready_loop.on_probe = self._probes.receive
 
     def _can_serve(self) -> bool:
         """Return False while this node would soon give up a leadership that it received."""
@@ -378,7 +375,6 @@ class RaftNode(Generic[Machine_co]):
             discovery=discovery,
             report=self.report,
         )
-        self.leader.local = self.api
         self._peer_handlers = PeerHandlers(
             context,
             api=self.api,
@@ -392,6 +388,22 @@ class RaftNode(Generic[Machine_co]):
             readiness=self.readiness,
             on_rejected=self._on_rejected,
         )
+
+    def _connect_parts(self, log: WriteBehindLog) -> None:
+        """Give each part the callbacks into parts that were created after it.
+
+        No import shows these dependencies, so they are all in this method.
+        """
+        runner = self._runner
+        self.state.find_delay = partial(find_delay, self.state, runner, self._applier)
+        # Until something is applied, the first snapshot can still lack its state.
+        log.withholds_snapshot = lambda: runner.condition.is_wrong or not self.state.applied
+        if runner.persistent is None:  # a persistent state begins with `reset`
+            self._applier.save_first_state = self._snapshots.save_first_state
+        self._ready_loop.on_probe = self._probes.receive
+        self._discovery.on_answer = self._bootstrap.decide
+        self._discovery.plan = self._bootstrap.planned_uid
+        self.leader.local = self.api
 
     # -- calls of the program ---------------------------------------------------------------
 
@@ -549,6 +561,7 @@ class RaftNode(Generic[Machine_co]):
             stop_snapshot=self._stop_snapshot,
             snapshots=self._snapshots,
             hash_check=self._hash_check,
+            resume_core=self._raw.resume_applied,
         )
         if self._bootstrap.may_create_with_others() and self._runner.persistent is None:
             # Without `digest`, equal states must have equal snapshots.

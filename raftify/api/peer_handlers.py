@@ -40,7 +40,7 @@ from raftify.cluster.checks import check_adds_only_itself
 from raftify.cluster.discovery import Discovery
 from raftify.cluster.own_membership import OwnMembership
 from raftify.cluster.removal import VoterRemoval, check_not_removed
-from raftify.core.raw_node import SnapshotStatus
+from raftify.core.raw_node import RawNode, SnapshotStatus
 from raftify.core.types import ConfChangeV2, Message, Snapshot
 from raftify.errors import (
     CertificateRejected,
@@ -184,13 +184,13 @@ class PeerHandlers:
     def report_unreachable(self, node_id: int, *, is_connected: bool = False) -> None:
         if self.is_member(node_id) and not is_connected:
             self._context.activity.record_disconnect(node_id)
-        self._call_if_running(lambda: self._context.raw.report_unreachable(node_id))
+        self._call_if_running(lambda raw: raw.report_unreachable(node_id))
 
     def report_snapshot(self, node_id: int, *, success: bool) -> None:
         status = SnapshotStatus.FINISH if success else SnapshotStatus.FAILURE
-        self._call_if_running(lambda: self._context.raw.report_snapshot(node_id, status))
+        self._call_if_running(lambda raw: raw.report_snapshot(node_id, status))
 
-    def _call_if_running(self, call: Callable[[], None]) -> None:
+    def _call_if_running(self, call: Callable[[RawNode], None]) -> None:
         """Queue `call` for the task of `ReadyLoop`, unless the node has stopped."""
         try:
             self._queue.put_call(call)

@@ -50,6 +50,7 @@ from raftify.cluster.first_membership import first_membership, with_ids
 from raftify.cluster.join import ask_to_join
 from raftify.cluster.own_membership import OwnMembership
 from raftify.cluster.split_brain import SplitBrainCheck
+from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, Snapshot
 from raftify.errors import (
     ConfChangeRejected,
@@ -114,8 +115,6 @@ class ClusterBootstrap:
         self._timeout = config.conf_change_request_timeout
         self._election_timeout = config.election_timeout
         self.discovery = discovery
-        discovery.on_answer = self._decide
-        discovery.plan = self._planned_uid
         self._split_brain = split_brain
         #: The program has set the id of this node, or gets it from `Raft.request_id`.
         self._has_fixed_id = settings.initial_peers is not None or not settings.addresses
@@ -145,11 +144,11 @@ class ClusterBootstrap:
         if not self._started_at:
             self._started_at = asyncio.get_running_loop().time()
         self.discovery.on_tick()
-        self._decide()
+        self.decide()
 
     # -- decisions --------------------------------------------------------------------------
 
-    def _decide(self) -> None:
+    def decide(self) -> None:
         """Choose the case in the module docstring that applies now, and start its action."""
         state = self._state
         is_busy = self._task is not None and not self._task.done()
@@ -377,7 +376,7 @@ class ClusterBootstrap:
         found = self.discovery.answers(max_age=_LISTEN)
         return [a for a in self.discovery.callers() if a not in found or not found[a].is_new]
 
-    def _planned_uid(self) -> str:
+    def planned_uid(self) -> str:
         """Return the UID of the cluster that this node is ready to create, or ""."""
         if not self.discovery.is_new() or self._settings.was_member or self._callers_with_data():
             return ""
@@ -541,10 +540,12 @@ class ClusterBootstrap:
         state, context = self._state, self._context
         identity = replace(state.identity, node_id=node_id)
 
-        def assign(future: asyncio.Future[asyncio.Future[None]], _deadline: float) -> None:
+        def assign(
+            raw: RawNode, future: asyncio.Future[asyncio.Future[None]], _deadline: float
+        ) -> None:
             if not self.discovery.is_new():
                 raise ConfChangeRejected("another node has started the log of this node")
-            context.raw.assign_id(node_id)
+            raw.assign_id(node_id)
             state.identity = identity
             # From now on, this node accepts messages of this cluster only.
             state.joining_cluster_uid = cluster_uid
@@ -557,7 +558,7 @@ class ClusterBootstrap:
             if creates and first_log is not None:
                 static = self._settings.initial_peers
                 is_leader = static is None or static[node_id].initial_role is InitialRole.LEADER
-                self._ready_loop.bootstrap(first_log, campaign=is_leader)
+                self._ready_loop.bootstrap(raw, first_log, campaign=is_leader)
 
         writing = await context.loop_executor.submit(assign, self._timeout, leader_only=False)
         try:

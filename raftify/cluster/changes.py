@@ -56,6 +56,7 @@ from raftify.cluster.checks import (
 )
 from raftify.cluster.removal import VoterRemoval
 from raftify.concurrency.tasks import Deadline
+from raftify.core.raw_node import RawNode
 from raftify.core.types import ConfChangeTransition, ConfChangeV2, Entry
 from raftify.errors import (
     ConfChangeRejected,
@@ -189,13 +190,13 @@ class MembershipChanger:
     ) -> Membership:
         """Do the same as `change_config`, but add new voters immediately."""
 
-        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
+        def propose(raw: RawNode, future: asyncio.Future[Membership], deadline: float) -> None:
             # It is sufficient to check the applied membership: while an earlier configuration
             # change is not applied yet, the core rejects this one.
             check_index(self._state.membership, if_index)
             if not force:
                 self._check_conf_change(change, committed)
-            self._propose_conf_change(change, future, deadline)
+            self._propose_conf_change(raw, change, future, deadline)
 
         deadline = Deadline(timeout)
         await self._wait_for_commit_in_term(timeout)
@@ -271,7 +272,11 @@ class MembershipChanger:
         check_machine_names(change, membership, self._is_inactive)
 
     def _propose_conf_change(
-        self, change: ConfChangeV2, future: asyncio.Future[Membership], deadline: float
+        self,
+        raw: RawNode,
+        change: ConfChangeV2,
+        future: asyncio.Future[Membership],
+        deadline: float,
     ) -> None:
         """Propose `change`, unless it has no effect. `future` receives the membership after it."""
         membership = self._state.membership
@@ -279,15 +284,19 @@ class MembershipChanger:
         if normalized is None:
             future.set_result(membership)
             return
-        self._raw.propose_conf_change(b"", normalized)
-        term, index = self._raw.term, self._raw.last_index
+        raw.propose_conf_change(b"", normalized)
+        term, index = raw.term, raw.last_index
         self._waiters.add(term=term, index=index, future=future, deadline=deadline)
 
     def _propose_command(
-        self, command: InternalCommand, future: asyncio.Future[Membership], deadline: float
+        self,
+        raw: RawNode,
+        command: InternalCommand,
+        future: asyncio.Future[Membership],
+        deadline: float,
     ) -> None:
         """Propose `command`. `future` receives the membership after it."""
-        term, index = self._raw.propose_batch([Entry(context=encode_command(command))])
+        term, index = raw.propose_batch([Entry(context=encode_command(command))])
         self._waiters.add(term=term, index=index, future=future, deadline=deadline)
 
     async def leave_joint(self, *, timeout: float) -> Membership:
@@ -302,7 +311,7 @@ class MembershipChanger:
             others = members - {self._state.node_id}
             return all(self._activity.has_contact_since(i, start) for i in others)
 
-        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
+        def propose(raw: RawNode, future: asyncio.Future[Membership], deadline: float) -> None:
             membership = self._state.membership
             own_id, activity = self._state.node_id, self._activity
             level, missing = next_feature_level(membership, own_id, activity, start)
@@ -314,7 +323,7 @@ class MembershipChanger:
                     "the newest release on all members and start them, or remove absent members"
                 )
             else:
-                self._propose_command(SetFeatureLevel(level), future, deadline)
+                self._propose_command(raw, SetFeatureLevel(level), future, deadline)
 
         # On a busy machine a response can be late, and the operator would have to repeat the call.
         await self._wait_briefly(
@@ -328,14 +337,14 @@ class MembershipChanger:
         for name in names:
             check_machine_name(name)
 
-        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
+        def propose(raw: RawNode, future: asyncio.Future[Membership], deadline: float) -> None:
             membership = self._state.membership
             if not unblock and len({*membership.blocked_names, *names}) > MAX_BLOCKED_NAMES:
                 raise ConfChangeRejected(
                     f"at most {MAX_BLOCKED_NAMES} machines can be blocked: revoke the certificates "
                     "of older ones, and unblock them"
                 )
-            self._propose_command(BlockMachines(tuple(names), unblock), future, deadline)
+            self._propose_command(raw, BlockMachines(tuple(names), unblock), future, deadline)
 
         return await self._executor.submit(propose, timeout)
 
@@ -358,7 +367,7 @@ class MembershipChanger:
             is_member = state.membership.is_member(node_id)
             return is_member and not self._activity.has_applied(node_id, target)
 
-        def get_committed(future: asyncio.Future[int], _deadline: float) -> None:
+        def get_committed(raw: RawNode, future: asyncio.Future[int], _deadline: float) -> None:
             future.set_result(raw.committed)
 
         deadline = Deadline(timeout)
@@ -397,7 +406,7 @@ class MembershipChanger:
         if not identity.isprintable():
             raise JoinRejected("identity must have only printable characters")
 
-        def reserve(future: asyncio.Future[Membership], deadline: float) -> None:
+        def reserve(raw: RawNode, future: asyncio.Future[Membership], deadline: float) -> None:
             membership = self._state.membership
             if identity in membership.reserved_ids:
                 future.set_result(membership)
@@ -414,7 +423,7 @@ class MembershipChanger:
                 size = len(identity.encode())
                 self._quota.check(size, 1)
                 self._quota.admit(size, 1)
-            self._propose_command(ReserveId(identity), future, deadline)
+            self._propose_command(raw, ReserveId(identity), future, deadline)
 
         # Without a leader, answer from the local membership: after a stop of all nodes, the
         # election may need the caller's vote. If this membership is old, the id may have been
@@ -447,8 +456,8 @@ class MembershipChanger:
                         f"nodes {peer.node_id} and {other.node_id} have the same name {peer.name!r}"
                     )
 
-        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
+        def propose(raw: RawNode, future: asyncio.Future[Membership], deadline: float) -> None:
             check_new_addresses(peers, self._state.membership, self._is_inactive)
-            self._propose_command(SetAddresses(tuple(peers)), future, deadline)
+            self._propose_command(raw, SetAddresses(tuple(peers)), future, deadline)
 
         await self._executor.submit(propose, timeout)

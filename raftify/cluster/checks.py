@@ -38,10 +38,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from raftify.core.raw_node import RawNode
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfChangeRejected, JoinRejected, PermissionDenied
 from raftify.node.loop.conf_applier import added_peers
+from raftify.node.raw_view import RawNodeView
 from raftify.node.state import PeerActivity
 from raftify.peers import (
     MAX_FEATURE_LEVEL,
@@ -346,7 +346,7 @@ def _merge_known_fields(peer: Peer, membership: Membership) -> Peer:
 def check_learner_caught_up(
     change: ConfChangeV2,
     membership: Membership,
-    raw: RawNode,
+    raw: RawNodeView,
     activity: PeerActivity,
     *,
     max_lag: int,
@@ -386,7 +386,11 @@ def check_learner_caught_up(
 
 
 def unready_learners(
-    change: ConfChangeV2, membership: Membership, raw: RawNode, activity: PeerActivity, index: int
+    change: ConfChangeV2,
+    membership: Membership,
+    raw: RawNodeView,
+    activity: PeerActivity,
+    index: int,
 ) -> list[int]:
     """Return the learners that `change` promotes, unless they respond and have applied `index`."""
     promoted = [s.node_id for s in change.changes if s.change_type is ConfChangeType.ADD_NODE]
@@ -396,7 +400,7 @@ def unready_learners(
     ]
 
 
-def _responds(node_id: int, raw: RawNode, activity: PeerActivity) -> bool:
+def _responds(node_id: int, raw: RawNodeView, activity: PeerActivity) -> bool:
     """Return True if a member has acknowledged entries to this leader, and is active."""
     progress = raw.progress(node_id)
     return progress is not None and progress.matched > 0 and not activity.is_inactive(node_id)

@@ -123,7 +123,7 @@ class _Connections:
 class Discovery:
     """Keeps the latest answer of each address, and answers the questions of other nodes."""
 
-    #: Called after each answer. `ClusterBootstrap` sets it, and `plan`.
+    #: Called after each answer. `RaftNode._connect_parts` sets it, and `plan`.
     on_answer: Callable[[], None]
     #: Returns the `planned_uid` for this node's own answers.
     plan: Callable[[], str]

@@ -152,7 +152,7 @@ class VoterRemoval:
                 )
             # The followers report their commit index in the responses to heartbeats.
             with suppress(NodeStopped):
-                self._queue.put_call(self._raw.ping)
+                self._queue.put_call(lambda raw: raw.ping())
         if self._has_new_leader(after):
             await self._wait_through_new_leader(
                 after.index, timeout=deadline.remaining(), force=force

@@ -155,7 +155,7 @@ class SplitBrainCheck:
             self._logger.info("cluster %s does not answer: leading is allowed", state.rival_uid)
         state.rival_uid = rival
         if rival and state.is_leader:
-            self._context.queue.put_call(self._context.raw.step_down)
+            self._context.queue.put_call(lambda raw: raw.step_down())
 
     def _update_unyielding(self, answers: Mapping[str, DiscoveryAnswer]) -> None:
         """Update `_unyielding_since`."""

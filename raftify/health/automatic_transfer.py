@@ -220,7 +220,7 @@ class AutomaticTransfer:
         has_failed = self._failures >= _MAX_FAILURES and self._is_repeated(now)
         if (to and has_failed) or (is_hanging and among and self._needs_election(to)):
             context.logger.warning("stepping down, because no transfer is possible: %s", found.text)
-            context.queue.put_call(context.raw.step_down)
+            context.queue.put_call(lambda raw: raw.step_down())
             self._failures = 0
         elif to:
             target = label_of(self._state.membership, to)

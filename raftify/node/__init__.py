@@ -3,6 +3,7 @@
 context.py            the bundle of shared objects, and the current addresses of the peers
 state.py              the current state of the node, and the means to wait for a change
 loop_queue.py         the queue through which other tasks reach the core
+raw_view.py           the members of `RawNode` that any task may read
 loop/                 the ready loop, which owns `RawNode`, batches proposals and writes the log
 apply/                calls the state machine, and knows whether its state can be trusted
 reads.py              lets concurrent reads share one read index

@@ -39,10 +39,10 @@ from typing import Final
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import Executors
 from raftify.config import Config
-from raftify.core.raw_node import RawNode
 from raftify.latency import Latencies
 from raftify.node.degradation import ClusterHealth
 from raftify.node.loop_queue import ReadyLoopExecutor, ReadyLoopQueue
+from raftify.node.raw_view import RawNodeView
 from raftify.node.state import NodeState, PeerActivity
 from raftify.peers import Peer, Peers
 from raftify.storage.interface import StableStorage
@@ -163,14 +163,14 @@ class PeerAddresses:
 class NodeContext:
     """Created by `RaftNode` and passed to each part of the node.
 
-    Only the task of `ReadyLoop` may call methods of `raw` that change it. Other tasks use `queue`,
-    or `loop_executor` if they need the result.
+    `raw` can only be read. To change the core, a part passes a function to `queue`, or to
+    `loop_executor` if it needs the result.
     """
 
     config: Config
     state: NodeState
     storage: StableStorage
-    raw: RawNode
+    raw: RawNodeView
     queue: ReadyLoopQueue
     loop_executor: ReadyLoopExecutor
     transport: Transport

@@ -62,7 +62,7 @@ _PROBE_TIMEOUT: Final = 0.5
 class LeaderClient:
     """Sends requests to the leader, and repeats them until a leader accepts them."""
 
-    #: The `NodeApi` of this node. It uses this class, so `RaftNode` sets it after creating both.
+    #: The `NodeApi` of this node. It uses this class, so `RaftNode._connect_parts` sets it.
     local: NodeApi
 
     def __init__(self, context: NodeContext) -> None:

@@ -49,6 +49,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftify.concurrency.tasks import Deadline
+from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfChangeRejected, NotLeader, OutcomeUnknown, RaftifyError
 from raftify.node.context import NodeContext
@@ -257,10 +258,10 @@ class LeaderTransfer:
         """Transfer leadership to the result of `choose`, which runs on the task of ReadyLoop."""
         state = self._state
 
-        def start(future: asyncio.Future[int], _deadline: float) -> None:
+        def start(raw: RawNode, future: asyncio.Future[int], _deadline: float) -> None:
             to = choose()
             self._check_target(to)
-            self._raw.transfer_leader(to, self._election_timeouts(to) + extra_timeouts)
+            raw.transfer_leader(to, self._election_timeouts(to) + extra_timeouts)
             future.set_result(to)
 
         deadline = Deadline(timeout)
@@ -274,9 +275,9 @@ class LeaderTransfer:
             is_disconnected = was_connected and self._activity.version_of(to) is None
             return is_disconnected or self._is_stopping(to)
 
-        def abort(future: asyncio.Future[None], _deadline: float) -> None:
-            if self._raw.lead_transferee == to:
-                self._raw.transfer_leader(state.node_id)
+        def abort(raw: RawNode, future: asyncio.Future[None], _deadline: float) -> None:
+            if raw.lead_transferee == to:
+                raw.transfer_leader(state.node_id)
             future.set_result(None)
 
         await state.wait_until(

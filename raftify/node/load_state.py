@@ -13,6 +13,8 @@ does not fail the start: the node repairs its state when it runs.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.hash_check import HashCheck
 from raftify.node.apply.runner import StateMachineRunner
@@ -31,6 +33,7 @@ async def load_state(
     stop_snapshot: StopSnapshot,
     snapshots: SnapshotManager,
     hash_check: HashCheck,
+    resume_core: Callable[[int], None],
 ) -> None:
     """Choose the source of the state, load the state, and compare it with the agreed digest.
 
@@ -44,6 +47,9 @@ async def load_state(
 
     A node without any snapshot has no log yet. Its state stays empty.
 
+    Args:
+        resume_core: `RawNode.resume_applied`. The ready loop does not run yet, so the call is safe.
+
     Raises:
         StateMachineError: the state machine cannot load the state, or its data belongs to another
             log. The subclass StateDiverged means that the state has another digest.
@@ -52,7 +58,7 @@ async def load_state(
     latest = context.storage.latest_snapshot()
     await runner.read_applied_index(context.storage.last_index())
     if loaded := await extension.load():
-        context.raw.resume_applied(loaded.applied)
+        resume_core(loaded.applied)
         applier.resume(loaded.applied)
         context.state.conf_applied_index = loaded.applied
         snapshots.on_resumed(loaded.applied, loaded.log_bytes)

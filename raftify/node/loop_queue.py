@@ -7,10 +7,11 @@ in batches. The work is of five types: messages of peers, proposals, function ca
 report that a Ready is durable.
 
 Example: a caller wants a leader transfer. `ReadyLoopExecutor.call` queues the function and waits.
-`ReadyLoop` wakes and runs the function on its own task. The call then returns, or raises the
-RaftifyError of the function. It raises DeadlineExceeded if its timeout ends first. With
-`leader_only`, a node that does not lead at that moment raises NotLeader instead of running the
-function. `ReadyLoopExecutor.submit` also returns a result, which the function can set later.
+`ReadyLoop` wakes and runs the function on its own task, with the core as the argument. The call
+then returns, or raises the RaftifyError of the function. It raises DeadlineExceeded if its timeout
+ends first. With `leader_only`, a node that does not lead at that moment raises NotLeader instead of
+running the function. `ReadyLoopExecutor.submit` also returns a result, which the function can set
+later.
 
 Invariants:
 
@@ -45,6 +46,7 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.errors.timeouts import timed_out
+from raftify.node.raw_view import RawNodeView
 from raftify.node.state import NodeState
 
 T = TypeVar("T")
@@ -75,7 +77,7 @@ class ReadyLoopQueue:
         #: Counts the calls of `drop_messages`, so that a waiting `put_messages` notices them.
         self._drop_count = 0
         self.messages: deque[Message] = deque()
-        self.calls: deque[Callable[[], None]] = deque()
+        self.calls: deque[Callable[[RawNode], None]] = deque()
         self.proposals: list[Proposal] = []
         self.tick_due = False
         #: The number of the last Ready that is durable.
@@ -136,8 +138,8 @@ class ReadyLoopQueue:
         self.messages.clear()
         self.notify_capacity()
 
-    def put_call(self, call: Callable[[], None]) -> None:
-        """Run `call` on the task of `ReadyLoop`.
+    def put_call(self, call: Callable[[RawNode], None]) -> None:
+        """Run `call` with the core, on the task of `ReadyLoop`.
 
         Raises:
             NodeStopped: the node is not running.
@@ -204,7 +206,7 @@ class ReadyLoopQueue:
 class ReadyLoopExecutor:
     """Runs functions on the task of `ReadyLoop`, and waits for their results."""
 
-    def __init__(self, state: NodeState, raw: RawNode, queue: ReadyLoopQueue) -> None:
+    def __init__(self, state: NodeState, raw: RawNodeView, queue: ReadyLoopQueue) -> None:
         self._state = state
         self._raw = raw
         self._queue = queue
@@ -225,12 +227,12 @@ class ReadyLoopExecutor:
                 future.set_exception(make_error())
 
     async def call(
-        self, method: Callable[[], None], timeout: float, *, leader_only: bool = False
+        self, method: Callable[[RawNode], None], timeout: float, *, leader_only: bool = False
     ) -> None:
         """Run `method` in the task of `ReadyLoop`, and wait for its end. Raises like `submit`."""
 
-        def run(future: asyncio.Future[None], _deadline: float) -> None:
-            method()
+        def run(raw: RawNode, future: asyncio.Future[None], _deadline: float) -> None:
+            method(raw)
             future.set_result(None)
 
         await self._state.check_started()
@@ -238,12 +240,12 @@ class ReadyLoopExecutor:
 
     async def submit(
         self,
-        function: Callable[[asyncio.Future[T], float], None],
+        function: Callable[[RawNode, asyncio.Future[T], float], None],
         timeout: float,
         *,
         leader_only: bool = True,
     ) -> T:
-        """Run `function(future, deadline)` on the task of `ReadyLoop`; return the future's result.
+        """Run `function(raw, future, deadline)` in the ready loop, and return the future's result.
 
         The function may set the result itself, or pass the future on, for example to the waiters
         for an entry. A RaftifyError that it raises is raised here.
@@ -258,16 +260,16 @@ class ReadyLoopExecutor:
         future: asyncio.Future[T] = loop.create_future()
         deadline = loop.time() + timeout
 
-        def call() -> None:
+        def call(raw: RawNode) -> None:
             if future.done():
                 return
             try:
-                if leader_only and self._raw.role is not Role.LEADER:
+                if leader_only and raw.role is not Role.LEADER:
                     raise self.not_leader()
-                function(future, deadline)
+                function(raw, future, deadline)
             except RaftifyError as error:
                 future.set_exception(error)
-                if isinstance(error, InvariantViolation) or self._raw.failure is not None:
+                if isinstance(error, InvariantViolation) or raw.failure is not None:
                     # The core failed. `ReadyLoop` must stop the node with this error as the cause.
                     raise
 

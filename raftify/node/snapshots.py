@@ -500,7 +500,7 @@ class SnapshotManager:
         self._logger.info("%s took a snapshot at index %d", self._state.label, index)
         # After a heartbeat, a follower that waits for the snapshot requests it immediately.
         if self._state.is_leader:
-            self._queue.put_call(self._raw.ping)
+            self._queue.put_call(lambda raw: raw.ping())
         self._state.notify()
         return snapshot
 

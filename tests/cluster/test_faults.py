@@ -254,7 +254,7 @@ async def test_messages_of_non_members_are_ignored(
     for kind, sender in itertools.product(kinds, (removed.id, 77)):
         message = Message(kind, to=leader.id, from_=sender, term=term(leader), index=9)
         await leader.runtime.context.queue.put_messages([message])
-    leader.runtime.context.queue.put_call(lambda: leader.runtime.context.raw.report_unreachable(77))
+    leader.runtime.context.queue.put_call(lambda raw: raw.report_unreachable(77))
     assert await leader.raft.propose(b"x") == b"x:1"
     assert leader.running
 

@@ -12,6 +12,7 @@ from dataclasses import replace
 import grpc
 import pytest
 
+from raftify.core.raw_node import RawNode
 from raftify.core.types import Entry
 from raftify.errors import (
     ConfChangeRejected,
@@ -123,8 +124,8 @@ async def test_nodes_stop_at_an_entry_of_a_newer_release(cluster: SimulatedClust
     command = pb.InternalCommand(set_feature_level=NEXT_LEVEL)
     entry = Entry(context=command.SerializeToString())
 
-    def propose() -> None:
-        context.raw.propose_batch([entry])
+    def propose(raw: RawNode) -> None:
+        raw.propose_batch([entry])
 
     context.queue.put_call(propose)
     await asyncio.sleep(10)  # the followers first need a new leader that commits the entry

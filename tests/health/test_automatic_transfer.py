@@ -158,7 +158,7 @@ async def test_a_transfer_waits_for_retransmissions_and_writes_continue_after_a_
 ) -> None:
     for module in leader_handlers, replication:
         monkeypatch.setattr(module, "send_timeout_now", lambda *_: None)
-    raw = cluster.nodes[1].runtime.context.raw
+    raw = cluster.nodes[1].runtime._raw
     async with writing(cluster):
         await slow_network(cluster, conditions)
         for node_id in 2, 3:
@@ -657,5 +657,5 @@ async def test_a_transfer_ends_when_its_target_stops(cluster: SimulatedCluster) 
     with pytest.raises(OutcomeUnknown, match="before its connection failed"):
         await transfer
     assert leader.raft.is_leader()
-    assert not leader.runtime.context.raw.lead_transferee
+    assert not leader.runtime._raw.lead_transferee
     assert cluster.now - start < cluster.config.election_timeout / 2

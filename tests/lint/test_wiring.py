@@ -1,4 +1,4 @@
-"""The rule for `RawNode` in docs/internals/architecture.md."""
+"""The rules for `RawNode` in docs/internals/architecture.md."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
+from raftify.core import RawNode
+from raftify.node.context import NodeContext
+from raftify.node.raw_view import RawNodeView
 from tests.support.syntax import nodes_of
 
 PACKAGE = Path(__file__).resolve().parents[2] / "raftify"
@@ -42,5 +45,23 @@ def enters_the_core(node: ast.AST) -> bool:
 def test_raw_node_is_the_only_entry_point_of_the_core() -> None:
     """The test tools are the exception: they check the internal state of the core."""
     found = [(path, ast.unparse(node)) for path, node in syntax() if enters_the_core(node)]
-    assert ("testing/simulation/node.py", "self.runtime.context.raw.raft") in found
+    assert ("testing/simulation/node.py", "self.runtime._raw.raft") in found
     assert [use for use in found if not use[0].startswith(("core/", "testing/"))] == []
+
+
+def test_the_view_has_no_method_that_changes_the_core() -> None:
+    """Such a method is a setter, or has the decorator that stops the core after a failure."""
+    changing = {name for name, member in vars(RawNode).items() if hasattr(member, "__wrapped__")}
+    assert {"step", "campaign", "propose_batch", "advance"} <= changing
+    changing |= {
+        "set_priority",
+        "set_batch_append",
+        "skip_bcast_commit",
+        "adjust_max_inflight_msgs",
+    }
+    assert changing.isdisjoint(vars(RawNodeView))
+
+
+def _change_the_core_directly(context: NodeContext) -> None:
+    """mypy must refuse this call. Otherwise it reports the comment, and `make lint` fails."""
+    context.raw.campaign()  # type: ignore[attr-defined]

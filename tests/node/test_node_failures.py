@@ -130,7 +130,7 @@ async def test_a_proposal_that_fails_the_core_gets_the_error(
         def fail(entries: list[Entry]) -> tuple[int, int]:
             raise StorageCorrupted("entry 3 cannot be read")
 
-        monkeypatch.setattr(node.raft._node.context.raw, "propose_batch", fail)
+        monkeypatch.setattr(node.raft._node._raw, "propose_batch", fail)
         with pytest.raises(NodeStopped, match="entry 3 cannot be read"):
             await node.raft.propose(b"a")
         await assert_fails(node, StorageCorrupted)
@@ -146,7 +146,7 @@ async def test_a_read_that_fails_the_core_gets_the_error(
         def fail(context: bytes) -> None:
             raise InvariantViolation("broken by the test")
 
-        monkeypatch.setattr(node.raft._node.context.raw, "read_index", fail)
+        monkeypatch.setattr(node.raft._node._raw, "read_index", fail)
         with pytest.raises(NodeStopped, match="broken by the test"):
             await node.raft.read_index()
         await assert_fails(node, InvariantViolation)

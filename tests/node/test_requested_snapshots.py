@@ -13,7 +13,7 @@ from tests.support.simulation import simulated, tally
 
 async def request_snapshot(node: SimulatedNode) -> None:
     parts = node.runtime.context
-    await node.call(lambda _: parts.loop_executor.call(parts.raw.request_snapshot, 10))
+    await node.call(lambda _: parts.loop_executor.call(lambda raw: raw.request_snapshot(), 10))
 
 
 async def follower_with_other_state(cluster: SimulatedCluster) -> SimulatedNode:

@@ -51,6 +51,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftify.concurrency.tasks import Deadline
+from raftify.core.raw_node import RawNode
 from raftify.core.types import Entry
 from raftify.errors import (
     DeadlineExceeded,
@@ -112,7 +113,6 @@ class HashCheck:
         self._transfer = transfer
         self._files = context.storage.restart_files()
         self._state = context.state
-        self._raw = context.raw
         self._members = members
         self._background = context.background
         self._logger = context.logger
@@ -191,8 +191,8 @@ class HashCheck:
     async def append(self, command: StateCommand) -> int:
         """Append `command` to the log, and return its index without waiting for the commit."""
 
-        def propose(future: asyncio.Future[int], _deadline: float) -> None:
-            _, index = self._raw.propose_batch([Entry(context=encode_command(command))])
+        def propose(raw: RawNode, future: asyncio.Future[int], _deadline: float) -> None:
+            _, index = raw.propose_batch([Entry(context=encode_command(command))])
             future.set_result(index)
 
         return await self._executor.submit(propose, self._timeout)
@@ -565,7 +565,7 @@ class HashCheck:
     async def _request_snapshot(self) -> None:
         # The request is rejected while there is no leader, or a snapshot is on its way.
         with suppress(Rejected, DeadlineExceeded):
-            await self._executor.call(self._raw.request_snapshot, self._timeout)
+            await self._executor.call(lambda raw: raw.request_snapshot(), self._timeout)
 
     def on_restored(self) -> None:
         """Forget the digests and the verified position of the state that was just replaced."""

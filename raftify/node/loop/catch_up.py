@@ -33,6 +33,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftify.core.progress import ProgressState
+from raftify.core.raw_node import RawNode
 from raftify.core.types import Message, Role
 from raftify.node.context import NodeContext
 
@@ -59,9 +60,9 @@ class _Pause:
 class CatchUpPacer:
     """Pauses and continues the replication to followers that lag. Only ReadyLoop calls it."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, raw: RawNode) -> None:
         settings = context.config.raft_config
-        self._raw = context.raw
+        self._raw = raw
         self._wake = context.queue.wake
         self._max_inflight = settings.max_inflight_msgs
         #: The number of appends in a step.

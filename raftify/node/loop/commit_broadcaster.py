@@ -26,6 +26,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from raftify.core.raw_node import RawNode
 from raftify.errors import NodeStopped
 from raftify.node.context import NodeContext
 
@@ -38,8 +39,8 @@ _BROADCAST_SECONDS: Final = 1.0
 class CommitBroadcaster:
     """Sends heartbeats if followers lack a commit index shortly after the last commit."""
 
-    def __init__(self, context: NodeContext) -> None:
-        self._raw = context.raw
+    def __init__(self, context: NodeContext, raw: RawNode) -> None:
+        self._raw = raw
         self._queue = context.queue
         #: The time of the event loop at which the effect of `broadcast_commits` ends.
         self._broadcast_until = 0.0
@@ -79,14 +80,14 @@ class CommitBroadcaster:
         now = asyncio.get_running_loop().time()
         if now >= self._broadcast_until and self._raw.skips_bcast_commit:
             with suppress(NodeStopped):
-                self._queue.put_call(lambda: self._raw.skip_bcast_commit(skip=False))
+                self._queue.put_call(lambda raw: raw.skip_bcast_commit(skip=False))
             self._broadcast()
         self._broadcast_until = now + _BROADCAST_SECONDS
 
     def _broadcast(self) -> None:
         """Send heartbeats in the next iteration: they contain the commit index."""
         with suppress(NodeStopped):
-            self._queue.put_call(self._raw.ping)
+            self._queue.put_call(lambda raw: raw.ping())
 
     def close(self) -> None:
         if self._timer is not None:

@@ -53,6 +53,7 @@ from math import ceil
 from operator import itemgetter
 from typing import Final, Generic, TypeVar
 
+from raftify.core.raw_node import RawNode
 from raftify.core.types import Entry, EntryType, Role
 from raftify.errors import (
     DeadlineExceeded,
@@ -112,11 +113,12 @@ class RequestQueue:
     def __init__(
         self,
         context: NodeContext,
+        raw: RawNode,
         quota: StorageQuota,
         clock: LeaderClock,
         broadcaster: CommitBroadcaster,
     ) -> None:
-        self._raw = context.raw
+        self._raw = raw
         self._state = context.state
         self._queue = context.queue
         self._quota = quota

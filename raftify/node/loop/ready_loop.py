@@ -44,6 +44,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from raftify.core.raw_node import RawNode
 from raftify.core.ready import Ready
 from raftify.core.types import Message, MessageType, Role, Snapshot
 from raftify.errors import MalformedMessage, OutcomeUnknown, RaftifyError, Rejected
@@ -95,13 +96,13 @@ class _InFlightReady(NamedTuple):
 class ReadyLoop:
     """Steps RawNode with everything in `ReadyLoopQueue`, and processes its Readies."""
 
-    #: Receives the health probes of members. `RaftNode` sets it after it has created
-    #: `HealthProbes`.
+    #: Receives the health probes of members. `RaftNode._connect_parts` sets it.
     on_probe: Callable[[Message], None]
 
     def __init__(
         self,
         context: NodeContext,
+        raw: RawNode,
         *,
         log: WriteBehindLog,
         writer: LogWriter,
@@ -123,7 +124,7 @@ class ReadyLoop:
         self._broadcaster = broadcaster
         self._slow_disks = slow_disks
         self._context = context
-        self._raw = context.raw
+        self._raw = raw
         self._state = context.state
         self._queue = context.queue
         self._not_leader = context.loop_executor.not_leader
@@ -231,7 +232,7 @@ class ReadyLoop:
         calls = self._queue.calls
         while calls:
             try:
-                calls.popleft()()
+                calls.popleft()(self._raw)
             except Rejected as error:
                 self._logger.debug("ignored a report: %s", error)
 
@@ -256,16 +257,17 @@ class ReadyLoop:
 
     # -- requests of other parts of the node ------------------------------------------------
 
-    def bootstrap(self, first: Snapshot, *, campaign: bool = True) -> None:
+    def bootstrap(self, raw: RawNode, first: Snapshot, *, campaign: bool = True) -> None:
         """Start the log with the membership in `first`.
 
         Args:
+            raw: the argument of a queued function. Only such a function may call this method.
             campaign: start an election when it is durable, without waiting for the timeout.
 
         Raises:
             ConfChangeRejected: this node has a log already.
         """
-        self._raw.bootstrap(first)
+        raw.bootstrap(first)
         self.first_log = None
         self._bind_to_cluster()
         if campaign:

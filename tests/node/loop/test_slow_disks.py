@@ -142,7 +142,7 @@ async def test_a_follower_with_a_stalled_disk_becomes_inactive(cluster: Simulate
     await cluster.wait_applied()
     stalled.stall()
     await leader.raft.propose(b"a")
-    leader.runtime.context.raw.adjust_max_inflight_msgs(stalled.id, 1)
+    leader.runtime._raw.adjust_max_inflight_msgs(stalled.id, 1)
     await leader.raft.propose(b"b")
     await asyncio.sleep(1.8)
     assert (leader.last_contact_seconds(stalled.id) or 0) < 0.5

@@ -61,7 +61,9 @@ async def request_snapshot(context: RunContext, random: Random) -> None:
     """Let a follower replace its state by a snapshot of the leader."""
     node = context.pick_node(random)
     parts = node.runtime.context
-    await node.call(lambda _: parts.loop_executor.call(parts.raw.request_snapshot, _TIMEOUT))
+    await node.call(
+        lambda _: parts.loop_executor.call(lambda raw: raw.request_snapshot(), _TIMEOUT)
+    )
 
 
 async def campaign(context: RunContext, random: Random) -> None:
