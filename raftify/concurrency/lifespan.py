@@ -12,10 +12,7 @@ cleanup. Otherwise the lifespan and the server continue, but the node is not sta
 A web server can run the application in several workers, but only one process can open the directory
 of a node. `in_several_workers` adds the remedy to the error of the others.
 
-`handle_signal` replaces the handler of a signal, for programs that own their process. During a
-`with` statement, `on_stop_signal` adds a callback to the existing handlers of SIGINT and SIGTERM,
-which belong to the web server. It has no effect outside of the main thread, or for a signal without
-a handler.
+`handle_signal` replaces the handler of a signal, for programs that own their process.
 """
 
 from __future__ import annotations
@@ -25,10 +22,8 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
-from threading import current_thread, main_thread
-from types import FrameType
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import NoReturn
 
 from raftify.errors import StorageLocked
@@ -104,28 +99,3 @@ def handle_signal(number: int, callback: Callable[[], object]) -> None:
         task.add_done_callback(lambda _: signal.signal(number, previous))
     else:
         loop.add_signal_handler(number, callback)
-
-
-@contextmanager
-def on_stop_signal(callback: Callable[[], None]) -> Iterator[None]:
-    """Call `callback` on the event loop after SIGINT and SIGTERM, in addition to their handlers.
-
-    It has no effect outside of the main thread, and for a signal without a handler.
-    """
-    loop = asyncio.get_running_loop()
-    numbers = [signal.SIGINT, signal.SIGTERM] if current_thread() is main_thread() else []
-    previous = {int(n): handler for n in numbers if callable(handler := signal.getsignal(n))}
-
-    def handle(number: int, frame: FrameType | None) -> None:
-        with suppress(RuntimeError):  # the event loop is closed
-            loop.call_soon_threadsafe(callback)
-        previous[number](number, frame)
-
-    for number in previous:
-        signal.signal(number, handle)
-    try:
-        yield
-    finally:
-        for number, handler in previous.items():
-            if signal.getsignal(number) is handle:
-                signal.signal(number, handler)

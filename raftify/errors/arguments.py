@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Iterable
 from importlib.util import find_spec
-from inspect import Signature, get_annotations, iscoroutinefunction, signature
+from inspect import Signature, iscoroutinefunction, signature
 from pathlib import Path
 from typing import Final
 
@@ -28,15 +28,6 @@ def seconds(timeout: float | None, default: float) -> float:
             f"{short_repr(timeout)}"
         )
     return timeout
-
-
-def annotated_names(kind: type) -> list[str]:
-    """Return the names with a hint in the body of a class, also if a hint cannot be evaluated."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format  # noqa: PLC0415 - new in 3.14
-
-        return [*get_annotations(kind, format=Format.FORWARDREF)]
-    return [*get_annotations(kind)]
 
 
 def signature_of(function: Callable[..., object]) -> Signature:

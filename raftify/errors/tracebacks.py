@@ -1,8 +1,4 @@
-"""Stacks as plain data, and their way back to tracebacks.
-
-Log handlers and error trackers need a traceback, but a crashed child leaves only the text that
-`faulthandler` writes. A rebuilt traceback has empty frames with the files and the lines.
-"""
+"""Stacks as plain data, and the place of an error in the user's code."""
 
 from __future__ import annotations
 
@@ -10,20 +6,16 @@ import inspect
 import linecache
 import os
 import re
-import sys
 import sysconfig
 import traceback
-from collections.abc import Callable, Iterable, Iterator
-from functools import lru_cache
+from collections.abc import Callable, Iterable
 from itertools import dropwhile
 from pathlib import Path, PurePath
-from types import FrameType, FunctionType, TracebackType
+from types import FrameType, FunctionType
 from typing import Final, NamedTuple
 
 from raftify.errors.text import short_line
 
-#: A longer stack loses its middle. Sentry drops a stack with more than 100 frames completely.
-_MAX_FRAMES: Final = 80
 _MAX_CHARACTERS: Final = 4000
 #: A text with a place is cut to these bytes, so that the place fits into the error of a job.
 _TEXT_BYTES: Final = 900
@@ -36,10 +28,6 @@ _STANDARD_LIBRARY: Final = (f"{sysconfig.get_path('stdlib')}{os.sep}", "<frozen 
 _START_OF_CHILD: Final = ("<string>", 1, "<module>")
 #: Finds the top-level package in the path of an installed file.
 _INSTALLED: Final = re.compile(r"[/\\](?:site|dist)-packages[/\\]([^/\\]+)")
-#: A frame in the output of `faulthandler`, or with the second comma, of the module `traceback`.
-_FRAME_LINE: Final = re.compile(r'^  File "(.*)", line (\d{1,9}),? in (.*)$', re.MULTILINE)
-#: `faulthandler` writes a character outside of ASCII in this way.
-_ESCAPE: Final = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})")
 
 
 class Frame(NamedTuple):
@@ -76,38 +64,11 @@ def definition_frame(function: Callable[..., object] | None) -> Frame | None:
     lines = enumerate(linecache.getlines(code.co_filename)[first - 1 :], first)
     starts = (number for number, text in lines if text.lstrip().startswith(("def ", "async def ")))
     frame = Frame(code.co_filename, next(starts, first), code.co_name, str(function.__module__))
-    return None if _is_framework(frame) else frame
-
-
-def parse_stack(text: str) -> list[Frame]:
-    """Return the stack in the output of `faulthandler` or `traceback.format_exc`.
-
-    Of several threads, it selects the current one, unless only another one is in the user's code.
-    The threads without a frame of raftify come last, because libraries have started them.
-    """
-    stacks = []
-    blocks = text.split("\n\n")
-    blocks.sort(key=lambda text: (not _names_own_file(text), "Current thread" not in text))
-    for block in blocks:
-        frames = [
-            Frame(_unescape(file), int(line), _unescape(function))
-            for file, line, function in _FRAME_LINE.findall(block)
-        ]
-        if frames:
-            stacks.append(frames if "most recent call last" in block else frames[::-1])
-    return next(filter(user_frame, stacks), stacks[0] if stacks else [])
-
-
-def _names_own_file(text: str) -> bool:
-    return any(folder in text for folder in OWN_FOLDERS)
+    return None if is_framework(frame) else frame
 
 
 def _is_own(frame: Frame) -> bool:
     return frame.file.startswith(tuple(OWN_FOLDERS))
-
-
-def _unescape(text: str) -> str:
-    return _ESCAPE.sub(lambda found: chr(int(found[0][2:], 16)), text)
 
 
 def user_frame(stack: list[Frame]) -> Frame | None:
@@ -116,7 +77,7 @@ def user_frame(stack: list[Frame]) -> Frame | None:
     The program itself can be installed among the libraries. If all frames are, the program is the
     package of the outermost one.
     """
-    candidates = [frame for frame in _after_start(stack) if not _is_framework(frame)]
+    candidates = [frame for frame in after_start(stack) if not is_framework(frame)]
     # Generated code, such as the constructor of a dataclass, has a file name like "<string>".
     candidates = [frame for frame in candidates if not frame.file.startswith("<")] or candidates
     packages = [_package_of(frame) for frame in candidates]
@@ -124,7 +85,7 @@ def user_frame(stack: list[Frame]) -> Frame | None:
     return next((frame for frame in reversed(candidates) if _package_of(frame) == own), None)
 
 
-def _after_start(stack: list[Frame]) -> list[Frame]:
+def after_start(stack: list[Frame]) -> list[Frame]:
     """Drop the calls with which a thread or a child process begins, up to the first of raftify.
 
     They are not the user's code, although Sentry and debuggers add their frames there.
@@ -140,48 +101,11 @@ def _package_of(frame: Frame) -> str:
     return found[1] if found else ""
 
 
-def _is_framework(frame: Frame) -> bool:
+def is_framework(frame: Frame) -> bool:
     """Return True for a frame of raftify or of the standard library."""
     if _is_own(frame) or frame.file == GENERATED_FILE:
         return True
     return frame.file.startswith(_STANDARD_LIBRARY) and not _package_of(frame)
-
-
-def from_user_code(stack: list[Frame]) -> list[Frame]:
-    """Return `stack` without the outer calls that lead to the user's code, if it has such code."""
-    return [*dropwhile(_is_framework, _after_start(stack))] or stack
-
-
-def _shorten(stack: list[Frame]) -> list[Frame]:
-    half = _MAX_FRAMES // 2
-    return stack if len(stack) <= _MAX_FRAMES else stack[:half] + stack[-half:]
-
-
-def build_traceback(stack: list[Frame]) -> TracebackType | None:
-    """Return a real traceback with the files, lines and functions of `stack`."""
-    result = None
-    for file, line, function, module in reversed(_shorten(stack)):
-        code = _empty_generator.__code__.replace(
-            co_filename=file, co_name=function, co_qualname=function, co_firstlineno=max(line, 1)
-        )
-        # A generator has a frame before it runs. Sentry shows the source only with a `__name__`.
-        frame = FunctionType(code, {"__name__": module or _module_of(file)})().gi_frame
-        result = TracebackType(result, frame, -1, line)
-    return result
-
-
-def _empty_generator() -> Iterator[None]:
-    yield
-
-
-@lru_cache(maxsize=256)
-def _module_of(file: str) -> str:
-    """Return the name of the loaded module with this file, or else the name of the file."""
-    for name, module in list(sys.modules.items()):
-        # Use only plain modules and `vars`, because `getattr` would load a lazy module.
-        if type(module) is type(sys) and vars(module).get("__file__") == file:
-            return name
-    return Path(file).stem
 
 
 def safe_text(value: object, max_characters: int = _MAX_CHARACTERS) -> str:
@@ -193,19 +117,6 @@ def safe_text(value: object, max_characters: int = _MAX_CHARACTERS) -> str:
     if len(text) > max_characters:
         text = text[:max_characters] + "..."
     return text.encode(errors="backslashreplace").decode()
-
-
-def linked_errors(error: BaseException) -> list[BaseException]:
-    """Return `error`, and then its causes and the members of its groups, each of them once."""
-    found = {id(error): error}
-    errors = [error]
-    for each in errors:
-        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-        for linked in (each.__cause__, each.__context__, *members):
-            if linked is not None and id(linked) not in found:
-                found[id(linked)] = linked
-                errors.append(linked)
-    return errors
 
 
 def place_of(error: BaseException, function: Callable[..., object] | None = None) -> str:
@@ -221,5 +132,5 @@ def format_place(frame: Frame | None) -> str:
 
 
 def with_place(text: str, place: str) -> str:
-    """Return the message of an error for a caller or a job, with `place` unless it is empty."""
+    """Return the message of an error for a caller, with `place` unless it is empty."""
     return f"{short_line(text, _TEXT_BYTES)} (at {place})" if place else text

@@ -35,16 +35,14 @@ from raftify.errors import RaftifyError
 from raftify.errors.text import short_line
 from raftify.errors.tracebacks import (
     Frame,
-    build_traceback,
     definition_frame,
     format_place,
-    from_user_code,
-    linked_errors,
     safe_text,
     stack_of,
     user_frame,
     with_place,
 )
+from raftify_objects.tracebacks import build_traceback, from_user_code, linked_errors
 
 #: Seconds between two records of an equal failure.
 _INTERVAL: Final = 60.0

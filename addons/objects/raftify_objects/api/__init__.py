@@ -8,5 +8,7 @@ json_rpc.py   the gRPC service for clients in other languages
 upgrading.py  repeats a call while the cluster converts its data
 backup.py     `open_backup`: a backup as a read-only instance of the class
 rebuild.py    a temporary copy of the records in a backup
-member.py     connects the other folders of this layer to a running `Raft`
+member.py     connects the other folders of the add-on to a running `Raft`
+worker.py     `Client.work`: runs effects in another process
+signals.py    notices the signal that stops a web server
 """

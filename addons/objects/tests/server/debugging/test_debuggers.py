@@ -20,8 +20,9 @@ from typing import Any
 import pytest
 
 from addons.objects.tests.server.debugging import debugged
-from raftify.errors.debuggers import is_debugging, wait_with_limit
+from raftify.errors.debuggers import is_debugging
 from raftify_objects import CommandFailed, State, Table, command
+from raftify_objects.debuggers import wait_with_limit
 from tests.support.ports import free_address, free_port
 
 pytestmark = pytest.mark.real

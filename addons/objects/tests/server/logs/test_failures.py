@@ -10,9 +10,10 @@ from collections.abc import Callable
 
 import pytest
 
-from raftify.errors.tracebacks import Frame, parse_stack, user_frame
+from raftify.errors.tracebacks import Frame, user_frame
 from raftify_objects import failures
 from raftify_objects.failures import Failure, Repetitions, log_failure
+from raftify_objects.tracebacks import parse_stack
 
 
 def caught(function: Callable[[], object]) -> BaseException:
