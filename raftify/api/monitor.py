@@ -5,7 +5,7 @@ runs on another thread, and must also answer before the node starts and after it
 monitor runs each check on the node's event loop, and returns a `concurrent.futures.Future`. Without
 a running node, the future is finished at once: the health says why, and there is no report.
 
-A monitor can outlive a node. Example: a `Node` creates its monitor in its constructor, and calls
+A monitor can outlive a node. Example: an object that restarts its node creates a monitor, and calls
 `follow` after each start. An exporter keeps this one monitor, and always sees the current node.
 """
 
@@ -31,9 +31,8 @@ _FAILED: Final = Health(*["the node has failed to start"] * 3)
 class NodeMonitor:
     """Reads the state of a node from any thread, also before its start and after its stop.
 
-    `serve_http` and `export_metrics` use it. It is the attribute `monitor` of a `Raft` and of a
-    `Node`. A class that creates its `Raft` later, as `Node` does, creates its own monitor,
-    and calls `follow` at each start.
+    `serve_http` and `export_metrics` use it. It is the attribute `monitor` of a `Raft`. A class
+    that creates its `Raft` later creates its own monitor, and calls `follow` at each start.
 
     Attributes:
         address, config: those of the node.

@@ -7,8 +7,7 @@ timeout, and call a part of `RaftNode`. A call that only the leader can process 
 There are two ways to create a node. `bootstrap` takes an id and a storage, as in raftify for Rust.
 `open` takes a directory and the addresses of the cluster, and the node finds its id itself.
 
-The calls that change the membership are in `MembershipChanges`, which the client also has. The
-calls for a `Service` are in `ServiceCalls`.
+The calls that change the membership are in `MembershipChanges`, which the client also has.
 """
 
 from __future__ import annotations
@@ -473,8 +472,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         trips and at most two election timeouts, or longer if all disks are slow. Without a suitable
         voter it stops immediately. A candidate first waits for the result of its election, for at
         most one election timeout. From this call on, the node accepts no leader transfer.
-        The node then calls `Service.stop` if it has one, and takes a snapshot for its next start,
-        each within `Config.shutdown_timeout`.
+        The node then takes a snapshot for its next start, within `Config.shutdown_timeout`.
         Returns when the port, the threads and the storage are released. Pending calls fail with
         NodeStopped. Cancelling this call does not prevent the stop.
 

@@ -11,8 +11,8 @@ below it. For example, the calls 5, 6 and 7 are pending, and 6 ends first. Reque
 When 5 has ended, too, request 9 names 7, and the cluster deletes the results of 5 and 6.
 
 The first call registers the session, and the cluster chooses its id. If the cluster has forgotten
-an idle session, the next call registers a new one. A session can also send its requests to a
-`Service` instead of the log; that service then stores the results.
+an idle session, the next call registers a new one. A session can also send its requests to an
+`Extension` instead of the log, which then stores the results.
 
 A session repeats a request only after an unknown outcome. Another error of the first attempt, such
 as NoLeader, goes to the caller. The function that sends an attempt finds the leader.
@@ -73,10 +73,6 @@ class Session:
     with its first call. It needs no `close`: the cluster forgets it after ten minutes without a
     call, and the next call registers it again. With TLS, only callers with the same name in their
     certificate can use it.
-
-    A `Service` can keep its own sessions: its callers create `Session(raft.extension.request,
-    timeout)`, and it reads their requests with `split_request`. It must check that a session
-    belongs to `Caller.owner`.
 
     Args:
         propose: sends one attempt, and takes a `timeout`.

@@ -1,1 +1,17 @@
-"""Event loops, clocks, tasks, threads and processes. This code does not depend on Raft."""
+"""Event loops, clocks, tasks, threads and processes. This code does not depend on Raft.
+
+The files, in the order of reading:
+
+    event_loop.py     the event loop, the clock for deadlines, and the interpreter's settings
+    tasks.py          deadlines, background tasks, shielding and cancellation
+    threads.py        the threads that keep disk I/O and user code off the event loop
+    files.py          opens, syncs, locks and deletes the files of a data directory
+    backoff.py        the delays between the attempts of a request
+    wall_clock.py     the rules for wall clocks that can be wrong
+    lifespan.py       runs a node beside a web application, and handles signals
+    fork.py           makes objects raise an error in a forked process
+    subprocesses.py   imports a class of the program in a child process
+    greenlets.py      support for gevent
+    lazy_names.py     imports the public names of a package on first use
+    stacks.py         the stacks of this process, for bug reports
+"""

@@ -12,8 +12,7 @@ of a node must keep running in such a test.
 
 `new_event_loop` returns a loop of uvloop if that is installed, and otherwise a `RealTimeLoop`.
 `tune_interpreter` makes the garbage collector run less often, and threads release the GIL sooner.
-This affects the whole process, so importing raftify does not call it. `raftify-cli` does, and so do
-the child processes that run commands.
+This affects the whole process, so importing raftify does not call it. `raftify-cli` does.
 """
 
 from __future__ import annotations

@@ -20,9 +20,8 @@ from weakref import WeakKeyDictionary
 FORK_HINT: Final = (
     "this process was forked from the one that uses it, and has none of its threads. Start child "
     "processes with the method `spawn` of multiprocessing. In a server that forks its workers, "
-    "run the node separately, for example with `raftify-cli serve`, and use a client such as "
-    "`Client` in the workers. Make calls before the fork only in the `with` block of a separate "
-    "client"
+    "run the node separately, for example with `raftify-cli serve`, and use a client in the "
+    "workers. Make calls before the fork only in the `with` block of a separate client"
 )
 
 #: By object: the exception that each use of it raises in a forked process.

@@ -1,8 +1,7 @@
 """Imports a class of the program in a child process.
 
-`raftify-cli serve` runs the code of a class in child processes, and the conformance suites run some
-tests there. This module starts no process. `subprocess_environment` returns the environment for the
-processes of the suites, with the parent's `sys.path`.
+The conformance suites run some tests in child processes. This module starts no process.
+`subprocess_environment` returns their environment, with the parent's `sys.path`.
 
 The parent creates a `ClassReference` and sends it as JSON. The child passes it to `load_class`,
 which takes over the parent's `sys.path` and `sys.argv`, and imports the module.

@@ -22,7 +22,7 @@ loop does not pause for it. There are no pauses on a platform that cannot read t
 another thread.
 
 User code may never end. A worker has no timeout, but its owner can call `ThreadWorker.interrupt`.
-Replicated objects do that with their workers. `interrupt` raises an exception inside the thread.
+That method raises an exception inside the thread.
 This ends a loop in Python, but not a call of a C function or the wait for a lock. While the thread
 seems to take or release a lock, `interrupt` delays the exception, and gives up after about a
 second. The worker refuses new calls afterwards. Calls that are already queued still run, unless the

@@ -1,10 +1,10 @@
-"""The rules for `context().now` and the times in the log, if wall clocks can be wrong.
+"""The rules for the time `now` that a leader writes into the log, if wall clocks can be wrong.
 
 Wall clocks differ a little, so a new leader can be behind the last one. `now` should not go back
-then. But if it never went back, one command on a clock that is ten years ahead would stop it for
+then. But if it never went back, one entry from a clock that is ten years ahead would stop it for
 ten years. So each entry stores its `now`, and the rule depends on the size of the step back.
 
-For example, the stored time is 12:00:00. A leader whose clock shows 11:59:30 gives its commands
+For example, the stored time is 12:00:00. A leader whose clock shows 11:59:30 gives its entries
 12:00:00, until its clock has reached that time. A leader whose clock shows 11:00:00 gives them
 11:00:00, because one of the two clocks is wrong, and a correction is the usual cause.
 
@@ -17,7 +17,7 @@ errors: if it differs by more than `MAX_SKEW`, it uses the nearest clock of that
 
 Invariants:
 
-- From one command to the next, `now` goes back by more than `MAX_SKEW`, or not at all.
+- From one entry to the next, `now` goes back by more than `MAX_SKEW`, or not at all.
 - An unset clock never changes the stored time, and overrules no clock that is set.
 """
 
@@ -40,7 +40,7 @@ def is_unset(stored: float, wall_clock: float) -> bool:
 
 
 def time_after(stored: float, wall_clock: float) -> float:
-    """Return the `now` of the command that follows the `stored` time."""
+    """Return the `now` of the entry that follows the `stored` time."""
     if stored - MAX_SKEW <= wall_clock < stored or is_unset(stored, wall_clock):
         return stored
     return wall_clock
@@ -50,7 +50,7 @@ def checked_time(wall_clock: float, bounds: tuple[float, float] | None) -> float
     """Return `wall_clock`, or the nearest clock of a majority that overrules it.
 
     Args:
-        bounds: the result of `ServiceCalls.majority_clock`.
+        bounds: the result of `NodeContext.majority_clock`.
     """
     if bounds is None:
         return wall_clock

@@ -114,9 +114,8 @@ class Config:
         request_timeout: time limit of a connection attempt, and of short calls such as status
             requests.
         shutdown_timeout: maximum time that `quit` waits for each of these: running tasks, pending
-            disk writes, `Service.stop`, the snapshot of the stop, and the threads. Closing a
-            `PersistentStateMachine` gets one more second for each 50 MB of its state. If you
-            increase it, also increase the kill timeout of the process manager.
+            disk writes, the snapshot of the stop, and the threads. If you increase it, also
+            increase the kill timeout of the process manager.
         disk_stall_timeout: a disk counts as hanging if a write takes longer than this. A leader
             with a hanging disk transfers its leadership without the usual waiting time (hold-down),
             even to a slow voter. A follower with a hanging disk stops responding to heartbeats, and
@@ -144,8 +143,7 @@ class Config:
         compacted_log_size_threshold: maximum size of the archive. Above it the oldest files are
             deleted. 0: no limit.
         snapshot_entries: take a snapshot after this number of applied entries. 0 disables this
-            limit. With a `State` class, this limit and `snapshot_bytes` apply only when the log is
-            larger than the records.
+            limit.
         snapshot_interval: take a snapshot after this time, if at least one entry was applied. 0
             disables this limit.
         snapshot_bytes: take a snapshot after applied entries of this total size. 0 disables this
@@ -157,8 +155,7 @@ class Config:
             Older ones are deleted, even if fewer than `snapshot_keep_entries` remain. Increase it
             if a follower needs one snapshot after another.
         state_check_interval: time between two comparisons of the members' states, if the state
-            machine implements `digest`. 0 disables the comparisons. The data of a `State` class is
-            compared more rarely if it is large, and earlier after a leader change.
+            machine implements `digest`. 0 disables the comparisons.
         accept_state_difference_until: lets a node continue after a StateDiverged error, if the
             difference is intended. Set it to the log index that the error names. Up to this index,
             the state of the node may differ from the state that the members agreed on. A later
@@ -174,11 +171,10 @@ class Config:
         learner_max_lag: a learner that lacks more committed entries than this cannot become a
             voter, except by force, because commits could have to wait for it.
         max_proposal_bytes: maximum size of a proposal. Larger ones fail with ProposalTooLarge. To
-            increase it, also increase `max_grpc_message_bytes`, on all nodes and clients. A `Node`
-            needs at least the default, because each batch of transactions must fit.
+            increase it, also increase `max_grpc_message_bytes`, on all nodes and clients.
         max_pending_requests: maximum number of proposals, reads or peer messages that wait for
             processing. Further proposals and reads fail with Overloaded. Further messages of peers
-            are delayed. One caller of a `Service` gets half of this number.
+            are delayed.
         max_send_queue_bytes: maximum size of the messages that wait to be sent to one peer. At most
             one message for each 16 KiB of it can wait. Further messages are dropped, and Raft sends
             them again later. A single message can have this size, or `max_grpc_message_bytes` if

@@ -1,7 +1,5 @@
 """Decides how a node or client is protected, and refuses an open port outside loopback.
 
-Provisional: a minor release can change this module.
-
 Without a secret or client certificates, any program that reaches the port of a node can read, write
 and administer the cluster. So a node must not open such a port by accident (decision 41).
 

@@ -24,7 +24,7 @@ class ErrorReason(StrEnum):
     #: OutcomeUnknown: a leader has added the new voters of a change as learners, and could not
     #: execute the rest. The caller sends the change again, usually to the next leader.
     CHANGE_INTERRUPTED = "change interrupted"
-    #: UnsupportedCommand: no release of the cluster's `State` class runs on a majority.
+    #: UnsupportedCommand: an `Extension` has found no release that runs on a majority.
     MIXED_RELEASES = "mixed releases"
     #: PeerRejected: the node runs another program than the client requires.
     OTHER_PROGRAM = "other program"

@@ -1,4 +1,4 @@
-"""The error for a response that is too large. The transport and the child processes raise it."""
+"""The error for a response that is too large."""
 
 from __future__ import annotations
 

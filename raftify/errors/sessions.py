@@ -1,9 +1,9 @@
 """The refusals of a session table, and the limits that lead to them.
 
-There are two session tables: `raftify.sessions` for state machines, and
-`raftify_objects.leader.sessions` for `State` classes. One client, `Session`, reads the answers of
-both tables, so they must refuse a request with the same errors. Decision 28 has the reasons for
-the limits. The limits are not settings, because they must be equal on all members.
+`raftify.sessions` has the table of a state machine, and an `Extension` can have its own. One
+client, `Session`, reads the answers of both, so they must refuse a request with the same errors.
+Decision 28 has the reasons for the limits. The limits are not settings, because they must be equal
+on all members.
 """
 
 from __future__ import annotations

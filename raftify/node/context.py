@@ -189,7 +189,16 @@ class NodeContext:
     new_stream_id: Callable[[], str]
 
     def majority_clock(self) -> tuple[float, float] | None:
-        """See `ServiceCalls.majority_clock`."""
+        """Return two bounds for the right time, by the wall clocks of the other voters.
+
+        The clocks of a majority of all voters show the first time or a later one, and those of a
+        majority show the second time or an earlier one. So a clock outside of the bounds differs
+        from a majority. Both are seconds since the Unix epoch, and infinite with fewer than three
+        voters. A voter also counts after it has failed.
+
+        Returns:
+            None until this process has measured the clocks of enough voters.
+        """
         if len(self.state.membership.conf_state.voters) < 3:
             return -math.inf, math.inf
         if (bounds := self.activity.clock_bounds) is None:

@@ -28,8 +28,8 @@ class ExtensionAttributes:
             Each proposal raises RejectEntry with this text. Set it before the node is created.
         program_version: up to 256 bytes that identify the release of the program. Set it before the
             node is created. The leader prefers a successor with its own version.
-        program_names: the name of the program, such as "class Bank", and then those of the programs
-            that it extends. Set them before the node is created. A client can check them with
+        program_names: the name of the program, and then those of the programs that it extends.
+            Set them before the node is created. A client can check them with
             `RaftServiceClient.require_program`.
         lacks_isolation: True if the node's process runs code of an application that could run in
             child processes. `can_crash` of `RaftServiceClient.query` depends on it.

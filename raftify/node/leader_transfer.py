@@ -17,8 +17,8 @@ Example: leader 1 shuts down. Node 2 has the higher priority, but lags by some s
 chosen. If the connection to node 3 fails during the transfer, node 1 aborts it at once. Node 3 then
 does not count as ready for ten election timeouts.
 
-A member still follows the leader for some time after `quit`, for example during `Service.stop`. If
-it campaigned then, it would end the leader's term and stop, and the cluster would have no leader
+A member still follows the leader for some time after `quit`, for example during `Extension.stop`.
+If it campaigned then, it would end the leader's term and stop, and the cluster would have no leader
 for an election timeout. A health probe would report the stop up to an election timeout too late. So
 the member sets `Message.is_stopping` in its responses, and `ReadyLoop` ignores a request to
 campaign. If the transfer has begun already, the leader aborts it at the next response. If the

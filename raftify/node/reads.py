@@ -17,7 +17,7 @@ A state is *wrong* if its digest differs from that of the leader or the majority
 the files of a persistent state machine must be built again (`condition.py`).
 
 A state with a position can be old although it has applied the read index, because it was loaded
-from a bad file. So each batch with a read index also waits for `PositionCheck.verify`.
+from a bad file. So each batch with a read index also waits for `Extension.verify`.
 
 A batcher for stale reads requests no index, and answers from the current state. It waits only
 while the node has no data yet (`NodeState.has_data`).
@@ -37,8 +37,8 @@ Invariants:
 - A batch accepts no further reads when it requests its read index. So the index includes all writes
   that were acknowledged before any read of the batch began.
 - A batch has one deadline, that of its first read. At the deadline, after an error of the batch,
-  and when the node stops, all reads that have no result fail. The queries of a `State` class on
-  threads wait beyond the deadline while a debugger is active.
+  and when the node stops, all reads that have no result fail. If the state machine
+  `lacks_isolation`, its queries wait beyond the deadline while a debugger is active.
 - A cancelled read or a failed query does not affect the other reads. The task of a batch is
   cancelled when its last read is released.
 - A batcher holds at most `Config.max_pending_requests` reads, and refuses more with Overloaded. A
@@ -158,7 +158,8 @@ class ReadBatcher:
 
         The query that the state machine is running stays. The runner knows only its data, so the
         queries with equal data stay, too.
-        The queries that a `Service` has started also stay: they do not wait for the state machine.
+        The queries that an `Extension` has started also stay: they do not wait for the state
+        machine.
         """
         running = self._runner.running
         kept = None if running is None else running.query

@@ -428,7 +428,7 @@ class PeerActivity:
         #: When the last probe of each member arrived, and since when this node sends probes.
         self.last_probes: dict[int, float] = {}
         self.probing_since: float | None = None
-        #: The bounds of `ServiceCalls.majority_clock`, minus `NodeContext.boot_clock`.
+        #: The bounds of `NodeContext.majority_clock`, minus `NodeContext.boot_clock`.
         self.clock_bounds: tuple[float, float] | None = None
         #: `Message.applied` of each member's last response to this leader.
         self._applied: dict[int, int] = {}

@@ -6,7 +6,6 @@ from __future__ import annotations
 class CheckFailed(AssertionError):
     """A check has found a violation. The message says how to see it.
 
-    `raftify_objects.testing.check_releases` raises it with the releases that could not upgrade.
     `raftify.testing.history` raises it with the operations that violate a guarantee.
     `raftify.testing.fault_injection` raises it for each check of a run that has no own class.
     """

@@ -122,7 +122,7 @@ class NodeApi(Protocol):
     def request(
         self, data: bytes, *, timeout: float, caller: Caller | None = None
     ) -> asyncio.Future[bytes]:
-        """Like `propose`, but pass `data` to the `Service` of the leader's program.
+        """Like `propose`, but pass `data` to the leader's `Extension`.
 
         Args:
             caller: the client whose request a member forwards. None: the sender of this call.
@@ -130,7 +130,7 @@ class NodeApi(Protocol):
         ...
 
     async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
-        """Return the next message of a stream of this node's `Service`. An error ends the stream.
+        """Return the next message of a stream of this node's `Extension`. An error ends the stream.
 
         The node waits for a message for only half of `timeout`, and then responds without one. So
         the caller can distinguish an idle stream from a node that does not respond.
@@ -184,7 +184,7 @@ class NodeApi(Protocol):
     def query(
         self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
     ) -> Awaitable[bytes]:
-        """Return the response of the state machine's `query`, or of the `Service` that has one.
+        """Return the response of the state machine's `query`, or of the `Extension` that has one.
 
         Only the leader responds, after a quorum has confirmed it. With `stale`, any node responds
         from its local state. With `local`, any node responds after it has applied a read index of
@@ -341,7 +341,7 @@ class LeaderApi(Protocol):
     def request(
         self, data: bytes, *, timeout: float, caller: Caller | None = None
     ) -> asyncio.Future[bytes]:
-        """Like `forward`, for a request to the `Service`; see `NodeApi.request`."""
+        """Like `forward`, for a request to the `Extension`; see `NodeApi.request`."""
         ...
 
 
@@ -367,8 +367,7 @@ class PeerApi(Protocol):
     """The methods of a node that its transport calls.
 
     `api` and `leader` answer the calls of clients and members. The other methods check callers,
-    receive Raft messages and snapshots, and report the results of sending. Despite its name, this
-    is not a `Service`, which is the code of a program that handles requests on a node.
+    receive Raft messages and snapshots, and report the results of sending.
     """
 
     @property
@@ -554,6 +553,6 @@ class VerifiedCaller:
     lacks_secret: bool = field(default=False, compare=False)
 
     def for_service(self) -> Caller:
-        """Return the caller in the form that the node's `Service` receives."""
+        """Return the caller in the form that the node's `Extension` receives."""
         is_administrator = self.role in (CallerRole.MEMBER, CallerRole.ADMINISTRATOR)
         return Caller(self.machine_name or self.client_name, is_administrator)

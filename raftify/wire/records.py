@@ -98,7 +98,7 @@ class BackupChunk:
 
 @dataclass(frozen=True, slots=True)
 class StreamPart:
-    """The result of one read from a stream of a `Service`.
+    """The result of one read from a stream of an `Extension`.
 
     Attributes:
         stream_id: the argument for the next read; "" if the stream has ended.

@@ -210,7 +210,7 @@ class Applier:
         """Let `run` check whether the state must be rebuilt.
 
         A state machine reports damage by setting an attribute, on any thread. That does not wake
-        `run`, so `PersistentState` calls this method at the next tick.
+        `run`, so the `Extension` calls this method at the next tick.
         """
         self._wake.set()
 

@@ -22,7 +22,7 @@ other change raises InvariantViolation.
 Queries wait while the verdict is not TRUSTED. Three other facts are recorded beside the verdict:
 
 - Damage makes the queries of the state machine fail, unless the verdict keeps them waiting. The
-  queries of a `Service` wait for the rebuild. A persistent state that differs from the
+  queries of an `Extension` wait for the rebuild. A persistent state that differs from the
   majority also counts as damaged.
 - A lack of disk space, or `can_lead` of the state machine, makes only `may_lead` False.
 - An interrupted `apply` or `restore` makes `check_intact` raise, and `may_checkpoint` False.
@@ -87,8 +87,8 @@ class StateCondition:
         self._verdict = StateVerdict.TRUSTED
         self._divergence: StateDiverged | None = None
         self._has_diverged_file = False
-        #: The term in which this node, as the leader, has passed `PositionCheck`. A rebuild resets
-        #: it to 0, because the new state can have another position.
+        #: The term in which this node, as the leader, was confirmed by its `Extension`. A rebuild
+        #: resets it to 0, because the new state can have another position.
         self.confirmed_term = 0
         #: The `position` that was loaded last, until a comparison has confirmed the state.
         self._loaded_position: bytes | None = None

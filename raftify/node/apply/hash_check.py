@@ -7,7 +7,8 @@ per `Config.state_check_interval`, or more rarely if the digest of a `Persistent
 slow. The interval counts from the last comparison of any leader, so leader changes neither prevent
 nor multiply comparisons. The files of a persistent state can be damaged, so a new leader of such a
 state compares earlier: after 10 s, or at once if it has computed no digest since its start. A state
-machine without a digest is not compared. `PositionCheck` uses the same entries for a quicker check.
+machine without a digest is not compared. An `Extension` can use the same entries for a quicker
+check.
 
 Example: the leader appends `CompareStates` as entry 7. Each member computes its digest directly
 after entry 7, and the leader asks for the digests. Nodes 1 and 3 answer A, and node 2 answers B.
@@ -222,7 +223,7 @@ class HashCheck:
 
         Args:
             digests: the digests at `index` by node id, of the members that have sent one.
-            is_position: they are positions; see `PositionCheck`.
+            is_position: they are positions; see `PersistentStateMachine.position`.
         """
         state = self._state
         is_persistent = self._runner.persistent is not None

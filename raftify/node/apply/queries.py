@@ -2,7 +2,7 @@
 
 `ReadBatcher` waits until the state is new enough for a batch. It then passes the queries, each with
 a future, to one function of the type `AnswerQueries`. `machine_queries` returns this function for a
-state machine, in one of two forms. `ServiceHost` has a third form, for a `Service`.
+state machine, in one of two forms. An `Extension` can replace it.
 
 - A plain `query` runs on the state machine's thread. Up to 1,024 queries share one switch to that
   thread. If they take long, the rest follows in another call, so that entries are applied between.

@@ -34,7 +34,7 @@ Invariants:
   index distinguish the entry from another one that replaced it.
 - Proposals are appended in the order of the queue. One that is cancelled there is dropped.
 - The program can restrict a proposal to one term. In another term it fails with NotLeader.
-- If the state machine has a `proposal_refusal`, only entries of `Leadership.append` are appended.
+- If the state machine has a `proposal_refusal`, only entries of its `Extension` are appended.
 - If it has an `entry_type`, only proposals that this class can decode are appended.
 - Deadlines are checked at each tick, without a timer for each request. An entry whose deadline has
   passed can still take effect.

@@ -9,6 +9,16 @@ Provisional: a minor release can change this module.
 `python -m raftify.testing.fault_injection --seeds 100` executes many seeds.
 docs/internals/testing.md describes how to test another state machine. An `Actor` adds a client or
 a check.
+
+The files, in the order of reading:
+
+    runner.py     the phases of one run, and its report
+    context.py    the state of a run, and the base class of its actors
+    actors.py     the supervisor, the clients, and the final checks
+    faults.py     the faults of the network, the processes and the disks
+    workload.py   the interface to the state machine under test
+    kv_store.py   the default workload
+    program.py    the command line, for many seeds or for one
 """
 
 from __future__ import annotations

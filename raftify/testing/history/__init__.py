@@ -15,6 +15,17 @@ Example:
     check(recorder.history(), KeyValue()).assert_linearizable()
 
 See docs/state-machines/testing.md.
+
+The files, in the order of reading:
+
+    history.py           the operations that clients have called
+    recorder.py          records them
+    models.py            the sequential objects that specify the results
+    linearizability.py   the checker
+    search.py            its search for a valid order
+    log_order.py         checks whether a known order explains a history
+    session_checks.py    checks of single guarantees
+    diagram.py           draws the result
 """
 
 from raftify.testing.history.diagram import save_html

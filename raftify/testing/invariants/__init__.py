@@ -4,6 +4,16 @@ Provisional: a minor release can change this module.
 
 Each invariant is an observer of the simulation. Its docstring states the property and the source.
 `AllInvariants` checks all of them. A violation ends the simulation with an `InvariantFailure`.
+
+The files, in the order of reading:
+
+    base.py            the base classes, and the state that they share
+    elections.py       terms and votes
+    log.py             the log, the commit index and snapshots
+    durability.py      nodes rely only on data that survives a crash
+    membership.py      changes of the membership
+    reads.py           linearizable reads
+    state_machine.py   the state machines
 """
 
 from __future__ import annotations

@@ -3,6 +3,24 @@
 See docs/state-machines/testing.md.
 
 Provisional: a minor release can change this module.
+
+The files, in the order of reading:
+
+    cluster.py           `simulate` and `SimulatedCluster`
+    node.py              a machine with a disk, a clock and a process
+    instrumentation.py   the real `RaftNode`, with hooks and simulated threads
+    observer.py          the interface of checks that run after each step
+    trace.py             the events of a run, and their digest
+    loop.py              the event loop in virtual time
+    process.py           a group of callbacks that share a clock
+    network.py           links, ports and packets
+    transport.py         the transport of a node
+    rpc.py               calls over the network
+    query_stream.py      the stream of queries
+    disk.py              the real `LmdbStorage` on a simulated disk
+    disk_lmdb.py         its LMDB environment
+    disk_files.py        its files
+    disk_tail.py         its tail file
 """
 
 from raftify.testing.simulation.cluster import (

@@ -2,7 +2,7 @@
 
 A unary call for each proposal would cost a task and a gRPC call for each entry. So a client, or a
 member that forwards, sends batches on one stream. Each item has a request id, and is an entry for
-the log or a request for the node's `Service`. One task reads the batches and passes each item to
+the log or a request for the node's `Extension`. One task reads the batches and passes each item to
 the node, which returns a future. If `server.py` gives the session a `LeaderApi`, the items go
 through it, so that a follower forwards them to the leader. A second task sends the results with
 their request ids. This "session" is only the stream; it has no relation to the sessions of
@@ -110,7 +110,7 @@ class ProposeSession:
         #: the traceback of an exception would keep the proposals in memory.
         self._results: list[tuple[int, bytes | pb.Error]] = []
         #: The future, the request id and the size of each item without a result, by a serial
-        #: number. A caller can repeat an id, and a `Service` can return one future twice.
+        #: number. A caller can repeat an id, and an `Extension` can return one future twice.
         self._running: dict[int, tuple[asyncio.Future[bytes], int, int]] = {}
         self._numbers = count()
         self._results_ready = asyncio.Event()

@@ -1,4 +1,4 @@
-"""GrpcRouter: further gRPC methods on a node's client port, such as the calls with JSON.
+"""GrpcRouter: further gRPC methods on a node's client port, for an `Extension`.
 
 A gRPC server cannot get new methods after its start, but a program adds its gRPC services to a node
 that already runs. These methods also need the roles and limits of the node's own RPCs. So the

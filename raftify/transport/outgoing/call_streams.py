@@ -3,9 +3,9 @@
 A unary gRPC call for each proposal or read would cost far more than the work itself. So a caller
 keeps one stream of each kind open, and one task writes the waiting items in batches of up to about
 1 MiB. Each item gets an id, because the results arrive in any order. `ProposalStream` carries
-proposals, and the requests for a `Service`. Its subclass `QueryStream` carries reads. This module
-calls all of these items proposals. The stream opens for the first proposal, and again for the first
-after a failure. While one end reads slowly, the other one pauses between two batches
+proposals, and the requests for an `Extension`. Its subclass `QueryStream` carries reads. This
+module calls all of these items proposals. The stream opens for the first proposal, and again for
+the first after a failure. While one end reads slowly, the other one pauses between two batches
 (`connection/pacing.py`).
 
 Example: proposals A and B were written with the ids 7 and 8, and C still waits in the queue. The

@@ -9,7 +9,7 @@ local one. Two classes share this work:
   metadata names the intended cluster and node, if they are known, so that a wrong node rejects the
   call.
 
-Frequent calls travel on the streams of `call_streams`: proposals, requests for a `Service`,
+Frequent calls travel on the streams of `call_streams`: proposals, requests for an `Extension`,
 queries, and the read index if the caller is a node. All other methods are unary calls.
 
 Example: `change_config` sends a `ChangeConfigRequest`. If no connection can be made, it raises

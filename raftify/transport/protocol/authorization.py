@@ -15,7 +15,7 @@ The module also decides in whose name a request runs. A proposal can begin with 
 (`sessions.py`), which names the caller that owns the session. Unless the caller is a member,
 `check_request` overwrites that owner with the verified caller, so it changes the request. The
 stream of proposals does the same with `owner_for`. It uses `caller_of` to find the caller of a
-request for a `Service`.
+request for an `Extension`.
 
 Invariants:
 

@@ -25,7 +25,7 @@ which the server passes no `LeaderApi`, such as a call of another member.
    Add its roles to the table in docs/operations/security.md.
 
 The streaming RPCs are in separate modules. Messages and InstallSnapshot are for nodes of the
-cluster. ProposeStream has the roles of Propose, and also carries the requests for a `Service`.
+cluster. ProposeStream has the roles of Propose, and also carries the requests for an `Extension`.
 QueryStream has the roles of Query, and also carries the ReadIndex of members. The unary Propose and
 Query serve generated stubs in other languages, and the simulation.
 """

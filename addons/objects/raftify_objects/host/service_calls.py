@@ -216,16 +216,7 @@ class ServiceCalls:
         )
 
     def majority_clock(self) -> tuple[float, float] | None:
-        """Return two bounds for the right time, by the wall clocks of the other voters.
-
-        The clocks of a majority of all voters show the first time or a later one, and those of a
-        majority show the second time or an earlier one. So a clock outside of the bounds differs
-        from a majority. Both are seconds since the Unix epoch, and infinite with fewer than three
-        voters. A voter also counts after it has failed.
-
-        Returns:
-            None until this process has measured the clocks of enough voters.
-        """
+        """See `NodeContext.majority_clock`."""
         self._state.check_loop()
         return self._node.context.majority_clock()
 
