@@ -79,6 +79,7 @@ from raftify.errors import (
     Unavailable,
 )
 from raftify.errors.text import group_addresses
+from raftify.monitoring.addon import load_addon
 from raftify.peers import Address, reachable_address, with_port
 from raftify.storage import LogReader
 from raftify.storage.backend import make_directories, os_errors, sync_directory
@@ -141,9 +142,8 @@ def add_backup(commands: Commands) -> None:
         "verify",
         "check a backup file or a data directory",
         _verify,
-        details="In a directory, it checks the log and the snapshot. It checks the records of a "
-        "State class only after a clean stop. After a crash, the next start does not use them, "
-        "and builds them again from the snapshot and the log.",
+        details="In a directory, it checks the log and the snapshot."
+        + load_addon().help_text("verify"),
     )
     verify.epilog = (
         "exit codes:\n  0  all checked files are valid\n  1  a file is damaged\n"
@@ -162,8 +162,8 @@ def _add_restore(commands: Commands) -> None:
         details="All writes after the backup are lost.\n\n"
         "Stop all old members first. Run the command on one machine only, and start its node as "
         "usual. The other machines join with empty directories. The command fails if a member in "
-        "the backup has a leader or a newer log, or refuses the credentials. The jobs of a State "
-        "class are paused until `jobs resume`.",
+        "the backup has a leader or a newer log, or refuses the credentials."
+        + load_addon().help_text("restore"),
     )
     restore.epilog = (
         "exit codes:\n  0  success\n  1  a member still runs, or --after-term is needed\n"
@@ -565,24 +565,12 @@ def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _verify_directory(path: Path, *, raw: bool) -> None:
-    """Check the log, the snapshot and the records of a member. Raises StorageCorrupted."""
-    from raftify_objects.store import directory  # noqa: PLC0415 - a slow import
-
+    """Check the log and the snapshot of a member. Raises StorageCorrupted."""
     with LogReader.open(path) as log:
         if error := next(log.verify(), None):
             raise error
-    records = directory.RecordDirectory(path / directory.RECORDS_DIRECTORY)
-    try:
-        has_checked_records = records.verify()
-    except StorageCorrupted as error:
-        raise StorageCorrupted(f"{error}. The next start repairs this; check the disk") from error
-    text = f"{path} is valid"
-    if records.path.exists() and not has_checked_records:
-        text = (
-            f"The log in {path} is valid. The records can be checked only after a clean stop. "
-            "After a crash, the next start builds them again from the snapshot and the log"
-        )
-    print_result({"path": str(path), "has_checked_records": has_checked_records}, text, raw=raw)
+    values, text = load_addon().verify(path)
+    print_result({"path": str(path), **values}, text or f"{path} is valid", raw=raw)
 
 
 def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
@@ -614,11 +602,13 @@ def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         "predecessor_uids": membership.predecessor_uids,
         "index": backup.header.last_index,
     }
+    advice = load_addon().advice_after_restore(arguments.data_dir) or (
+        "If this cluster replaces the old one, start the other machines with empty directories. In "
+        "a drill, leave them alone."
+    )
     text = (
         f"Node {node_id} is the only member of the new cluster {membership.cluster_uid}. Start it "
-        f"at {address}. The jobs of a State class are paused until `raftify-cli jobs resume`. If "
-        "this cluster replaces the old one, start the other machines with empty directories. In a "
-        "drill, leave them alone, and do not resume the jobs."
+        f"at {address}. {advice}"
     )
     print_result(values, text, raw=arguments.raw)
 

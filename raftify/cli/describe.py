@@ -1,8 +1,7 @@
 """`raftify-cli describe`: the commands that inspect log directories and running nodes.
 
 They change nothing. This module defines the arguments of all of them, and runs `node` and
-`metrics`. `describe_directory.py` runs `logs` and `metadata`, and `raftify_objects/cli/tables.py`
-runs `tables` and `records`.
+`metrics`. `describe_directory.py` runs `logs` and `metadata`.
 """
 
 from __future__ import annotations
@@ -26,6 +25,7 @@ from raftify.cli.options import (
     Commands,
     add_address,
     add_command,
+    add_from_addon,
     add_group,
     add_path,
     log_index,
@@ -69,7 +69,7 @@ def add_describe(commands: Commands) -> None:
     _add_logs(group)
     _add_metadata(group)
     _add_node(group)
-    _add_tables(group)
+    add_from_addon(group, "tables", "records")
     metrics = add_command(
         group, "metrics", "show the metrics of a running node and its state machine", _metrics
     )
@@ -130,48 +130,6 @@ def _add_node(group: Commands) -> None:
         help="like --state, decoded by this state machine class or function, for example "
         "myapp.store:Store",
     )
-
-
-def _add_tables(group: Commands) -> None:
-    details = (
-        "The class is not needed. ADDR can also be a data directory or a backup file: the records "
-        "are then built in the temporary directory, which needs space for them."
-    )
-    tables = add_command(
-        group, "tables", "show the fields and tables of a State class", _tables, details=details
-    )
-    records = add_command(
-        group,
-        "records",
-        "show the records of a table, or a field",
-        _records,
-        details=f"{details}\n\nA long list from a cluster can have records from different moments. "
-        "Each client can read all records in this way, also a read-only client.",
-    )
-    add = records.add_argument
-    add("--table", required=True, metavar="NAME", help="as in `describe tables`")
-    for option, end in (("--from", "first"), ("--to", "last")):
-        purpose = f"the {end} key; for a tuple, repeat it for the first items"
-        add(option, dest=end, action="append", metavar="KEY", help=purpose)
-    add("--reverse", action="store_true", help="begin with the last key")
-    add("--limit", type=log_index, default=100, metavar="N", help="default: 100; 0 shows all")
-    for parser in (tables, records):
-        add = parser.add_argument
-        add("--stale", action="store_true", help="read the first member's state, without a leader")
-        add("--until", type=log_index, metavar="INDEX", help="show the state after this entry")
-        add_address(parser, timeout=_TIMEOUT, or_path=True)
-
-
-def _tables(arguments: argparse.Namespace, _defaults: Decoders) -> None:
-    from raftify_objects.cli.tables import describe_tables  # noqa: PLC0415 - it delays the start
-
-    describe_tables(arguments)
-
-
-def _records(arguments: argparse.Namespace, _defaults: Decoders) -> None:
-    from raftify_objects.cli.tables import describe_records  # noqa: PLC0415 - it delays the start
-
-    describe_records(arguments)
 
 
 def _add_decoder(parser: argparse.ArgumentParser) -> None:

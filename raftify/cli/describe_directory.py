@@ -34,6 +34,7 @@ from raftify.core.types import Entry, Snapshot
 from raftify.errors import Compacted, ConfigError
 from raftify.errors.text import printable
 from raftify.health.report import FormatResult
+from raftify.monitoring.addon import load_addon
 from raftify.storage.history.log_archive import ArchiveReader
 from raftify.storage.history.log_reader import LogReader
 from raftify.wire.records import SnapshotDescriptor
@@ -96,7 +97,7 @@ def describe_logs(path: Path, selection: Selection, *, raw: bool, decoders: Deco
         _warn_unregistered_reader(reader)
         low, high = selection.bounds(reader.first_index, reader.last_index)
         entries = _read_entries(reader, low, high)
-        decoders = _with_transactions(decoders, reader)
+        decoders = replace(decoders, of_addon=load_addon().entry_text(reader))
         if raw:
             _print_raw(entries, decoders)
         else:
@@ -124,19 +125,12 @@ def describe_archive(path: Path, selection: Selection, *, raw: bool, decoders: D
     archive = ArchiveReader(path)
     low, high = selection.bounds(archive.first_index, archive.last_index)
     entries = archive.entries(low, high, skip_gaps=True)  # the output has the indices
-    decoders = _with_transactions(decoders, None)
+    decoders = replace(decoders, of_addon=load_addon().entry_text(None))
     if raw:
         _print_raw(entries, decoders)
     else:
         count = _print_table(entries, high, 0, decoders)
         _print_summary(count, "archive", archive.first_index, archive.last_index)
-
-
-def _with_transactions(decoders: Decoders, reader: LogReader | None) -> Decoders:
-    """Return `decoders` with a decoder for the entries of a `State` class in this log."""
-    from raftify_objects.cli.entries import EntryTexts  # noqa: PLC0415 - it delays the start
-
-    return replace(decoders, transactions=EntryTexts(reader).describe)
 
 
 def _read_entries(reader: LogReader, low: int, high: int) -> Iterator[Entry]:

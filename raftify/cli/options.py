@@ -15,6 +15,7 @@ import os
 import re
 import textwrap
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -25,6 +26,7 @@ from raftify.config.protection import with_environment
 from raftify.config.secret import Secret, read_secret_file
 from raftify.errors import ConfChangeRejected, ConfigError
 from raftify.errors.text import short_line
+from raftify.monitoring.addon import load_addon, missing_addon
 from raftify.peers import Membership, label_of, split_addresses, with_port
 
 if TYPE_CHECKING:
@@ -88,6 +90,22 @@ def add_command(
             help="print JSON for scripts, one object per line; binary data is in hexadecimal",
         )
     return parser
+
+
+def add_from_addon(commands: Commands, *names: str) -> None:
+    """Add these commands of the add-on. Without it, they are hidden, and only name the add-on."""
+    for name in names:
+        if add := load_addon().commands.get(name):
+            add(commands)
+        else:
+            # No argument begins with this prefix, so that options and --help get the error, too.
+            parser = commands.add_parser(name, prefix_chars="\0", add_help=False)
+            parser.add_argument("ignored", nargs=argparse.REMAINDER)
+            parser.set_defaults(run=partial(_refuse, parser.prog))
+
+
+def _refuse(command: str, _arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    raise missing_addon(f"`{command}`")
 
 
 def _sentence(purpose: str) -> str:

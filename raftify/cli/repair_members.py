@@ -6,8 +6,9 @@ that provably work. `can-stop` only reports the result. `replace` then removes t
 
 The commands poll all members. They note the time (`since`) and the commit index of the leader. A
 voter *works* if it has answered after `since`, runs, follows this leader and has had contact with
-it after `since`, has applied the noted index, and has no problem of a kind in `_FAULTS`. The check
-is repeated until it succeeds, or until `--wait` has passed.
+it after `since`, has applied the noted index, and has no problem of a kind in `_FAULTS`. A problem
+that its state machine reports counts, too, unless it is a warning. The check is repeated until it
+succeeds, or until `--wait` has passed.
 
 Example: the voters are a, b and c, the leader a has committed index 9, and the operator runs
 `member can-stop b`. The stopped b would still count for the quorum, so two of three voters must
@@ -15,14 +16,12 @@ work. While c has applied only index 8, the objection is "c is behind". If c app
 time, the command succeeds. `member replace --old b --new d` needs a majority of a, c and d instead,
 and d must be one of the working voters.
 
-A voter whose class cannot use the stored data still stores entries, but cannot replace a member
-that runs commands. So that problem does not count if no stopped member has the active release.
-Otherwise a refused release would prevent the restarts that remove it.
-
 Invariants:
 
 - An unknown answer is a failure. A voter that does not answer this machine does not count, and the
   check fails without a report of the leader or in a joint configuration.
+- A problem of an unknown kind counts like one of the state machine. Only an add-on that knows the
+  kind can decide otherwise.
 - `replace` changes only the membership that it has checked (`if_index`).
 - A name that no member has is an error, because a mistyped name would check the wrong voters. There
   are two exceptions: `--ignore-missing`, and a `replace` that names all voters.
@@ -48,20 +47,19 @@ from raftify.cli.options import (
 )
 from raftify.cli.output import print_result, print_warning
 from raftify.errors import ConfigError, Rejected
+from raftify.monitoring.addon import load_addon
 from raftify.peers import Membership
-from raftify.wire.problem import Problem, ProblemKind
-from raftify.wire.report import RunningState, has_problem
+from raftify.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
+from raftify.wire.report import RunningState
 
 if TYPE_CHECKING:
     from raftify.monitoring.cluster_status import Observations
 
-#: The kinds of problems with which a member may not store entries, apply them, or run commands.
+#: The kinds of problems with which a member may not store entries, or not apply them.
 _FAULTS: Final = (
     ProblemKind.DISK,
     ProblemKind.STATE_MACHINE,
     ProblemKind.STORAGE_QUOTA,
-    ProblemKind.COMMANDS,
-    ProblemKind.SHAPE,
 )
 #: Seconds between two checks of the latest reports.
 _CHECK_INTERVAL: Final = 0.1
@@ -119,7 +117,7 @@ def _degradations(observed: Observations, node_id: int) -> list[Problem]:
 
 
 def _warn_of_slow_voters(observed: Observations, membership: Membership, old: set[int]) -> None:
-    """Warn of each remaining voter that has a late event loop or stuck threads.
+    """Warn of each remaining voter that is slow, for example because its event loop is late.
 
     A slow voter still stores entries, so it counts as working. But the quorum may need this voter
     when the members in `old` are gone, and each write then waits for it.
@@ -129,24 +127,12 @@ def _warn_of_slow_voters(observed: Observations, membership: Membership, old: se
             name = membership.peers[i].machine_name
             if any(found.kind is ProblemKind.EVENT_LOOP for found in _degradations(observed, i)):
                 print_warning(f"{name} is starved, so writes can become slow; see `status`")
-            if has_problem(report, ProblemKind.THREAD):
-                print_warning(f"{name} has stuck threads, so writes can become slow; see `status`")
-
-
-def _have_other_releases(observed: Observations, ids: Collection[int]) -> bool:
-    """Return True if each of these members is known to lack the active release of its class."""
-    from raftify_objects.cli.releases import Release  # noqa: PLC0415 - it delays the start
-
-    leader = observed.leader()
-    assert leader is not None
-    active = Release.of(leader, "data")
-    reports = observed.reports()
-    releases = [Release.of(reports[i]) if i in reports else None for i in ids]
-    return bool(active and releases) and all(each not in (None, active) for each in releases)
+            if slowness := load_addon().slowness_of(report):
+                print_warning(f"{name} {slowness}, so writes can become slow; see `status`")
 
 
 def _fault(
-    observed: Observations, node_id: int, since: float, committed: int, kinds: set[ProblemKind]
+    observed: Observations, node_id: int, since: float, committed: int, stopping: Collection[int]
 ) -> str:
     """Return why the voter `node_id` does not count as working, or "" if it does.
 
@@ -155,7 +141,7 @@ def _fault(
             failed after an earlier one.
         committed: the commit index of the leader at `since`, which the voter must have applied. A
             busy voter might never reach the current commit index.
-        kinds: the problems that count.
+        stopping: the members that stop without being removed.
     """
     leader = observed.leader()
     report = observed.reports().get(node_id)
@@ -173,8 +159,10 @@ def _fault(
     # A node reports its own hanging disk or state machine only after a fixed time limit. The
     # comparison with the other members finds these faults much earlier.
     for problem in (*own, *_degradations(observed, node_id)):
-        if problem.kind in kinds:
-            subject = "release" if problem.kind is ProblemKind.SHAPE else problem.kind
+        if problem.kind in _FAULTS:
+            return f"has a problem with its {problem.kind}"
+        is_own = problem.kind in KINDS_OF_STATE_MACHINES
+        if is_own and (subject := load_addon().fault_of(problem, observed, stopping)):
             return f"has a problem with its {subject}"
     return "is behind" if report.applied < committed else ""
 
@@ -194,11 +182,9 @@ def _objection(
     leaving = _ids(membership, old)
     if conf.voters_outgoing:
         return "a membership change is not finished"
-    kinds = {*_FAULTS}
-    if not new and _have_other_releases(observed, leaving):
-        kinds.remove(ProblemKind.SHAPE)
+    stopping = () if new else leaving
     remaining = [i for i in conf.voters if i not in leaving]
-    faults = {i: _fault(observed, i, since, committed, kinds) for i in remaining}
+    faults = {i: _fault(observed, i, since, committed, stopping) for i in remaining}
     working = {i for i, fault in faults.items() if not fault}
     reasons = [f"{membership.peers[i].machine_name} {text}" for i, text in faults.items() if text]
     if waiting := [name for name in new if not _ids(membership, [name]) & working]:

@@ -1,8 +1,8 @@
 """`raftify-cli serve`, which runs a node.
 
-`serve` runs a node of the state machine or the `State` class in its argument. It loads the
-settings, calls the function of `--setup`, configures the logs, and starts the node and the optional
-HTTP port. Each child process calls that function, too. `serve` prints one line when the node has a
+`serve` runs a node of the state machine in its argument. It loads the settings,
+calls the function of `--setup`, configures the logs, and starts the node and the optional
+HTTP port. `serve` prints one line when the node has a
 leader and has caught up, and stops the node after SIGTERM or SIGINT.
 
 A supervisor such as systemd restarts the process after a failure. That repairs most failures, but
@@ -62,10 +62,10 @@ from raftify.errors.logs import configure_logs, logs_around_setup, logs_json
 from raftify.errors.text import printable
 from raftify.errors.tracebacks import place_of
 from raftify.health.machine_reports import problems_of
+from raftify.monitoring.addon import load_addon, missing_addon
 from raftify.peers import DEFAULT_PORT, with_port
 from raftify.state_machine import AbstractStateMachine
 from raftify.storage.backend import LOG_NAMES
-from raftify.wire.problem import ProblemKind
 
 _EPILOG = """\
 exit codes:
@@ -76,16 +76,17 @@ exit codes:
 
 
 def add_serve(commands: Commands) -> None:
+    addon = load_addon()
     serve = add_command(
         commands,
         "serve",
-        "run a node of a state machine or of a State class",
+        "run a node of a state machine" + addon.help_text("serve"),
         _serve,
-        details="Use the same command at every start. Programs call a class with raftify_objects.Client.",
+        details="Use the same command at every start." + addon.help_text("serve details"),
     )
     serve.epilog = _EPILOG
     add = serve.add_argument
-    add("state", metavar="MODULE:CLASS", help="the class; raftify_objects:Locks serves only locks")
+    add("state", metavar="MODULE:CLASS", help="the class" + addon.help_text("serve class"))
     add(
         "--address",
         required=True,
@@ -110,7 +111,7 @@ def add_serve(commands: Commands) -> None:
     add("--name", help="of this machine (default: the name in its certificate, or the address)")
     add("--no-create", action="store_true", help="only join; never create a cluster")
     add("--rejoin", action="store_true", help="join with a new id if this node was removed")
-    add("--pause-jobs", action="store_true", help="pause all jobs, until `jobs resume`")
+    addon.add_serve_options(serve)
     add("--listen-address", type=with_port, metavar="HOST[:PORT]", help="if it is not --address")
     add("--peer-address", metavar="HOST:PORT", help="a second port that serves only the members")
     add("--http", metavar="HOST:PORT", help="a port for /healthz, /readyz and /metrics")
@@ -225,19 +226,9 @@ async def _run_node(
     assert task is not None
     for number in (signal.SIGINT, signal.SIGTERM):
         handle_signal(number, task.cancel)
-    start: Any
-    if isinstance(state, type) and issubclass(state, AbstractStateMachine):
+    start: Any = load_addon().node_factory(state, setup, startup, arguments)
+    if start is None:
         start = partial(Raft.open, _create_machine(state, arguments))
-    elif sys.platform == "win32":  # the children need the signals and the limits of POSIX
-        from raftify_objects.api.node import Node  # noqa: PLC0415
-
-        start = partial(Node, state, pause_jobs=arguments.pause_jobs)
-    else:
-        from raftify_objects.server.node import ServedNode  # noqa: PLC0415
-
-        start = partial(
-            ServedNode, state, setup=setup, startup=startup, pause_jobs=arguments.pause_jobs
-        )
     node = start(
         address=arguments.address,
         # In a string, a single address can be a DNS name for all nodes.
@@ -271,12 +262,12 @@ async def _run_node(
         await raft.wait_until_stopped()
 
 
-def _create_machine(
-    kind: type[AbstractStateMachine], arguments: argparse.Namespace
-) -> AbstractStateMachine:
+def _create_machine(kind: Any, arguments: argparse.Namespace) -> AbstractStateMachine:
     """Return an instance of the state machine. Raises ConfigError."""
-    if arguments.pause_jobs:
-        raise ConfigError("--pause-jobs belongs to a State class: omit it")
+    if not (isinstance(kind, type) and issubclass(kind, AbstractStateMachine)):
+        raise missing_addon(
+            f"{arguments.state} is not a subclass of raftify.AbstractStateMachine. Each other class"
+        )
     try:
         signature_of(kind).bind()
     except TypeError as error:
@@ -297,12 +288,12 @@ def _failure_of(name: str, error: Exception) -> ConfigError:
 
 
 def _print_started(raft: Raft[Any], arguments: argparse.Namespace) -> None:
-    """Print that the node serves, or why its class cannot use the stored data."""
+    """Print that the node serves, or the problem that prevents it."""
     values: dict[str, object] = {"node_id": raft.get_id(), "address": arguments.address}
     who = with_names(f"node {raft.get_id()}", raft.metrics().membership)
     text = f"{who} serves {arguments.state} at {arguments.address}"
     for problem in problems_of(raft.state_machine()):
-        if problem.kind is ProblemKind.SHAPE:
+        if load_addon().prevents_serving(problem):
             values["problem"] = problem.text
             text = f"{who} runs at {arguments.address}, but {printable(problem.text)}"
     print_result(values, text, raw=arguments.raw or logs_json())

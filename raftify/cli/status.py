@@ -45,19 +45,18 @@ from raftify.cli.output import format_bytes, make_console, print_json, print_pro
 from raftify.concurrency.lifespan import handle_signal
 from raftify.errors.arguments import require_extra
 from raftify.monitoring import ANSWER_TIMEOUT
+from raftify.monitoring.addon import has_addon, load_addon, missing_addon
 from raftify.peers import Address
 from raftify.wire.problem import Problem, ProblemKind
 
 if TYPE_CHECKING:
     from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus
     from raftify.monitoring.poller import ClusterPoller
-    from raftify_objects.cli.releases import DataStatus
 
 _EPILOG: Final = """\
 exit codes:
   0  healthy
-  1  the cluster has a leader; it has a problem, or this machine cannot reach a member;
-     with --wait, also if commands still wait for an upgrade
+  1  the cluster has a leader; it has a problem, or this machine cannot reach a member{}
   2  invalid usage or arguments
   3  there is no leader, or this machine cannot find out
 """
@@ -75,11 +74,6 @@ _NO_DIGEST: Final = (
     "note: the members cannot detect a diverged state, because the state machine has no `digest` "
     "method; see docs/state-machines/contract.md"
 )
-#: This is no `Problem` either. It would never end on Windows, and so hide the other warnings.
-_NO_ISOLATION: Final = (
-    "note: members run the State class on threads, so a bug in it can stop several of them. Except "
-    "on Windows, `raftify-cli serve` prevents that; see addons/objects/docs/guides/debugging.md"
-)
 
 
 def add_status(commands: Commands) -> None:
@@ -94,7 +88,7 @@ def add_status(commands: Commands) -> None:
         "With --json, `has_leader` is null if the members that do not answer can have a leader. A "
         "safety check must not treat this as false.",
     )
-    status.epilog = _EPILOG
+    status.epilog = _EPILOG.format(load_addon().help_text("status exit code"))
     add_address(status, timeout=1.0)
     mode = status.add_mutually_exclusive_group()
     mode.add_argument("--watch", action="store_true", help="update each second, until Ctrl-C")
@@ -103,7 +97,8 @@ def add_status(commands: Commands) -> None:
         type=positive_seconds,
         default=0,
         metavar="SECONDS",
-        help="wait at most this long until the cluster is healthy, and runs no upgrade",
+        help="wait at most this long until the cluster is healthy"
+        + load_addon().help_text("status --wait"),
     )
     status.add_argument(
         "--voters", type=log_index, metavar="N", help="another number of voters is a problem"
@@ -171,6 +166,11 @@ async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
     async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
         poller.observations.expected_voters = arguments.voters
         status = await _wait(poller, deadline)
+        # Only the state machine of an add-on reports counts. Only the add-on can tell from them
+        # whether an upgrade has ended.
+        reports = poller.observations.reports().values()
+        if arguments.wait and not has_addon() and any(report.counts for report in reports):
+            raise missing_addon("`status --wait` for this cluster")
         # `main` would return 0 for this error, and 0 means healthy.
         with suppress(BrokenPipeError):
             _print(console, status, arguments)
@@ -201,7 +201,7 @@ async def _wait(poller: ClusterPoller, deadline: float) -> ClusterStatus:
                 committed = max((member.committed or 0 for member in status.members), default=0)
             if all((member.applied or 0) >= committed for member in status.members):
                 return status
-        is_refused = poller.observations.is_refused() or _is_release_refused(status)
+        is_refused = poller.observations.is_refused() or status.is_waiting_useless()
         if is_refused or time.monotonic() >= deadline:
             return status
         if first is not None and sys.stderr.isatty():
@@ -220,34 +220,8 @@ def _waiting_text(status: ClusterStatus, problem: Problem) -> str:
 
 
 def _reason_to_wait(status: ClusterStatus) -> Problem | None:
-    """Return the first problem of an unhealthy cluster, or the warning of a running upgrade.
-
-    An upgrade can still be refused, so a script must not take it for the end of its deployment.
-    """
-    if not status.healthy:
-        return status.problems[0]
-    for problem in status.problems:
-        if problem.kind is ProblemKind.UPGRADE:
-            return problem
-    # A new leader reports the upgrade only when it has the releases of the other voters.
-    active = status.data and status.data.release
-    for member in status.members:
-        if member.node_id == status.leader_id and member.release not in (None, active):
-            return Problem(ProblemKind.UPGRADE, "the release of the leader is not active yet")
-    return None
-
-
-def _is_release_refused(status: ClusterStatus) -> bool:
-    """Return True if all members have one release, and the leader has refused its upgrade.
-
-    No command runs until an installer starts the previous release, so it must learn that at once.
-    """
-    releases = {member.release for member in status.members}
-    if status.data is None or len(releases) > 1 or status.data.release in releases:
-        return False
-    kinds = {problem.kind for problem in status.problems if problem.node_id == status.leader_id}
-    # A report still has an earlier refusal in the first second of an upgrade.
-    return ProblemKind.SHAPE in kinds and ProblemKind.UPGRADE not in kinds
+    """Return the first problem of an unhealthy cluster, or else an unfinished upgrade."""
+    return status.unfinished_upgrade() if status.healthy else status.problems[0]
 
 
 def _print(console: Console, status: ClusterStatus, arguments: argparse.Namespace) -> None:
@@ -273,32 +247,20 @@ def show_status(console: Console, status: ClusterStatus) -> None:
         console.print(f"security: {_SECURITY_TEXTS[status.security]}", soft_wrap=True)
     if not status.has_digest and len(status.members) > 1:
         console.print(_NO_DIGEST, soft_wrap=True)
-    if status.lacks_isolation and len(status.members) > 1:
-        console.print(_NO_ISOLATION, soft_wrap=True)
-    if (jobs := status.jobs) and (
-        jobs.waiting or jobs.dead or jobs.is_paused or jobs.paused_functions
-    ):
-        counts = f"{jobs.waiting:,} waiting, {jobs.late:,} late, {jobs.dead:,} dead"
-        line = f"jobs: {counts}{', paused' if jobs.is_paused else ''}"
-        if jobs.paused_functions:
-            line += f"; paused functions: {', '.join(jobs.paused_functions)}"
-        console.print(line, soft_wrap=True)
-    if status.data is not None:
-        _show_data(console, status.data)
+    for line in status.further_lines():
+        console.print(Text.assemble((line.label, line.style), f": {line.text}"), soft_wrap=True)
     if status.members:
         _show_members(console, status)
 
 
 def _show_members(console: Console, status: ClusterStatus) -> None:
-    active = status.data and status.data.release
-    has_one_release = all(member.release in (None, active) for member in status.members)
     rows = [_cells(member) for member in status.members]
     columns = {name: [row[name] for row in rows] for name in rows[0]}
     # The lag is known only if the leader answers. Otherwise the column "log" shows which member has
     # the most entries.
     if any(lag is not None for lag in columns["lag"]):
         del columns["log"]
-    if has_one_release:  # the line of the data shows it
+    if status.has_one_release():
         del columns["release"]
     # The distinct known values of each column. A column without any is omitted.
     values = {name: set(cells) - {None} for name, cells in columns.items()}
@@ -316,16 +278,6 @@ def _show_members(console: Console, status: ClusterStatus) -> None:
         if member.error:
             text = f"{status.label(member.node_id)}: {member.error}"
             console.print(text, style="dim", soft_wrap=True)
-
-
-def _show_data(console: Console, data: DataStatus) -> None:
-    line = f"data: version {data.release.version}, shape {data.release.shape}"
-    if data.kept_fields:
-        line += f"; kept for a newer release: {', '.join(data.kept_fields)}"
-    console.print(Text(line), soft_wrap=True)
-    if (upgrade := data.next_upgrade) is not None:
-        style = "bold" if upgrade.has_way_back else "bold yellow"
-        console.print(Text.assemble(("upgrade", style), f": {upgrade.text}"), soft_wrap=True)
 
 
 def _tables(
@@ -366,7 +318,7 @@ def _cells(member: MemberStatus) -> dict[str, object]:
         "data": None if member.data_bytes is None else format_bytes(member.data_bytes),
         "snapshot": _duration(member.snapshot_age_seconds),
         "version": member.version,
-        "release": member.release and f"v{member.release.version} {member.release.shape[:8]}",
+        "release": member.release_text(),
         "cert": None if days is None else "expired" if days < 0 else _duration(days * 86400),
     }
 

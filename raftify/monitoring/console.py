@@ -18,8 +18,7 @@ Invariants:
 
 - The console changes nothing. A page that sends anything but the answers to pings is disconnected.
 - While 32 pages are open, a further WebSocket is refused with status 503.
-- A problem of the kind `STATE_MACHINE` and a refused step of an upgrade are sent with a general
-  text, because their own texts can quote data.
+- A problem whose text can quote data is sent with a general text; see `ClusterStatus.public_text`.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.poller import ClusterPoller
 from raftify.peers import Address
 from raftify.transport.http_listener import serve_app
-from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem
 
 #: Seconds between two messages to a page.
 _SEND_INTERVAL: Final = 0.1
@@ -216,6 +215,8 @@ async def _message_of(poller: ClusterPoller) -> str:
     message = {
         "time": asyncio.get_running_loop().time(),
         "status": status,
+        "lines": [line._asdict() for line in status.further_lines() if line.is_in_console],
+        "releases": [member.release_text() for member in status.members],
         "events": observed.events(),
         "sample": leader
         and {
@@ -230,13 +231,9 @@ async def _message_of(poller: ClusterPoller) -> str:
 
 def _without_data(status: ClusterStatus, problem: Problem) -> Problem:
     """Replace a text that can quote an exception or a key, because the console has no login."""
-    if problem.kind is ProblemKind.STATE_MACHINE:
-        text = f"the state machine of {status.label(problem.node_id)} has failed or is blocked"
-    elif problem.kind is ProblemKind.SHAPE and problem.name == "refused step":
-        text = f"{status.label(problem.node_id)} has refused an upgrade, and no record has changed"
-    else:
-        return problem
-    return replace(problem, text=f"{text}: `raftify-cli status` shows the cause")
+    if text := status.public_text(problem):
+        return replace(problem, text=f"{text}: `raftify-cli status` shows the cause")
+    return problem
 
 
 def _host_of(address: str) -> str:

@@ -22,6 +22,7 @@ from typing import Final, Self
 from raftify.config import Config
 from raftify.config.protection import with_environment
 from raftify.errors import ConfigError, RaftifyError
+from raftify.monitoring.addon import load_addon
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
 from raftify.peers import Address
 from raftify.transport import connect
@@ -45,6 +46,7 @@ class ClusterPoller:
             raise ConfigError("addresses must be a list with the host:port of at least one member")
         self.observations = Observations([*map(Address.parse, addresses)], cluster_id)
         self._config = with_environment(config)
+        self._addon = load_addon()
         self._timeout = timeout
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._complete = asyncio.Event()
@@ -71,7 +73,8 @@ class ClusterPoller:
         for task in self._tasks.values():
             if task.done():
                 task.result()  # raise the exception of a task that has failed
-        return self.observations.status(asyncio.get_running_loop().time())
+        status = self.observations.status(asyncio.get_running_loop().time())
+        return self._addon.extend_status(status, self.observations)
 
     def _start_tasks(self) -> None:
         for address in sorted(self.observations.addresses() - self._tasks.keys()):

@@ -96,10 +96,16 @@ if __name__ == "__main__":
 
 
 class Servers(AsyncExitStack):
-    """Ends all of its processes at the end of the block. `environment` applies to all of them."""
+    """Ends all of its processes at the end of the block. `environment` applies to all of them.
 
-    def __init__(self, directory: Path, **environment: str) -> None:
+    `served` is the class for `serve`.
+    """
+
+    def __init__(
+        self, directory: Path, served: str = "tests.support.machines:Tally", **environment: str
+    ) -> None:
         super().__init__()
+        self._served = served
         self._directory, self._environment = directory, environment
         self.addresses = [free_address() for _ in range(3)]
         self.nodes: dict[str, Process] = {}
@@ -110,7 +116,7 @@ class Servers(AsyncExitStack):
 
     async def spawn(self, address: str, *options: str) -> None:
         self.nodes[address] = await self.cli(
-            "serve", "addons.objects.tests.support.states:Bank", f"--address={address}", "--log-level=error",
+            "serve", self._served, f"--address={address}", "--log-level=error",
             f"--cluster={','.join(self.addresses)}", f"--data-dir={self._directory / address}",
             *options,
         )  # fmt: skip

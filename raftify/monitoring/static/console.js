@@ -94,37 +94,28 @@ function showStatus({ healthy, has_leader, leader_id, members, problems }, time)
   else showSummary("partial", "The cluster works", "The server of this page does not reach all members.", items);
 }
 
-function showJobs(jobs) {
-  const functions = jobs?.paused_functions ?? [];
-  $("jobs").hidden = !(jobs?.waiting || jobs?.dead || jobs?.is_paused || functions.length);
-  const counts = ["waiting", "late", "dead"].map((key) => `${number(jobs?.[key])} ${key}`);
-  const pauses = functions.length ? `; paused functions: ${functions.join(", ")}` : "";
-  setText($("jobs"), `Jobs: ${counts.join(", ")}${jobs?.is_paused ? ", paused" : ""}${pauses}`);
+function showLines(lines) {
+  showList("lines", lines.map(({ label, text, style }) => ({
+    kind: style ? "important" : "",
+    text: `${label[0].toUpperCase()}${label.slice(1)}: ${text}`,
+  })));
 }
 
-function showData(data) {
-  const kept = data?.kept_fields.length ? `; kept for a newer release: ${data.kept_fields.join(", ")}` : "";
-  $("data").hidden = !data;
-  setText($("data"), data ? `Data: version ${data.release.version}, shape ${data.release.shape}${kept}` : "");
-  $("upgrade").hidden = !data?.next_upgrade;
-  setText($("upgrade"), data?.next_upgrade ? `Upgrade: ${data.next_upgrade.text}` : "");
-}
-
-function showMembers({ members, problems }) {
+function showMembers({ members, problems }, releases) {
   // The bars omit most of the compacted entries. Otherwise a long history would hide the log.
   const known = members.filter((member) => member.error === null);
   const end = Math.max(1, ...known.map((member) => member.last_index));
   const compacted = Math.min(end, ...known.map((member) => member.compacted_index));
   const start = Math.max(0, compacted - Math.ceil((end - compacted + 1) / 4));
   setText($("scale"), known.length ? `The bars show the log from index ${number(start)} to ${number(end)}` : "");
-  const rows = showList("members", members.map((member) => ({
+  const rows = showList("members", members.map((member, i) => ({
     ...member,
     ...Object.fromEntries([...INDEXES, "lag", "term"].map((key) => [key, number(member[key])])),
     kind: member.error === null ? member.role : "no answer",
     title: machine(member),
     address: `node ${member.node_id}${machine(member) === member.address ? "" : ` · ${member.address}`}`,
     ...Object.fromEntries(TIMES.map((key) => [key, shortTime(member[key])])),
-    release: member.release ? `release v${member.release.version} ${member.release.shape.slice(0, 8)}` : "",
+    release: releases[i] ? `release ${releases[i]}` : "",
     data: bytes(member.data_bytes),
     snapshot: duration(member.snapshot_age_seconds),
   })));
@@ -190,7 +181,7 @@ function showOffline() {
 }
 
 function onMessage({ data }) {
-  const { time, status, events, sample } = JSON.parse(data);
+  const { time, status, lines, releases, events, sample } = JSON.parse(data);
   clearTimeout(silence);
   silence = setTimeout(showOffline, SILENCE_MS);
   const offset = Date.now() / 1000 - time;
@@ -201,9 +192,8 @@ function onMessage({ data }) {
   showStatus(status, time);
   setText($("security"), SECURITY[status.security] ?? "");
   $("security").hidden = !SECURITY[status.security];
-  showJobs(status.jobs);
-  showData(status.data);
-  showMembers(status);
+  showLines(lines);
+  showMembers(status, releases);
   showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text, time: clock(at) })));
   showPlot("throughput", time);
   showPlot("latency", time);
