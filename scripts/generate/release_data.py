@@ -19,9 +19,8 @@ import json
 import shutil
 import sys
 import tarfile
-from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
-from decimal import Decimal
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -31,16 +30,7 @@ import time_machine
 
 from raftify import Raft, RaftServiceClient, create_client
 from raftify.version import VERSION
-from raftify_objects import Client, Node
-from tests.compatibility.programs import (
-    MTIME_NS,
-    PROGRAMS,
-    RELEASES,
-    WRITTEN,
-    Depot,
-    Shop,
-    open_node,
-)
+from tests.compatibility.programs import MTIME_NS, RELEASES, WRITTEN, Words, node_options
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 
@@ -73,51 +63,21 @@ async def fill_machine(raft: Raft, address: str, call: Path) -> None:
             await client.session().propose(b"eve")
 
 
-async def fill_objects(node: Node[Shop], address: str, call: Path) -> None:
-    await node.with_options(key="first").call(Shop.order, "ann", Decimal("1.50"))
-    await node.raft.make_snapshot()
-    await node.call(Shop.order, "bob", Decimal("2.50"))
-    with last_call_saved("request", call):
-        async with Client(Shop, cluster=[address]) as client:
-            await client.call(Shop.order, "eve", Decimal("3.50"))
-
-
-async def fill_jobs(node: Node[Depot], address: str, call: Path) -> None:
-    """Leave two dead letters, a `for_each` after its first record, waiting effects and a pause."""
-    await node.call(Depot.store, "ann", 3)
-    await node.call(Depot.store, "bob", 2)
-    await node.call(Depot.inspect_all)
-    async with asyncio.timeout(60), CliProcess() as cli:
-        failed: list[str] = []
-        while len(failed) < 3:  # two mails, and the inspection of "bob"
-            code, output, error = await cli.run("jobs", "list", address, "--json")
-            assert code == 0, error
-            failed = [line for line in output.splitlines() if json.loads(line)["error"]]
-        await cli.run_json("jobs", "pause", address)
-    await node.raft.make_snapshot()
-    with last_call_saved("request", call):
-        async with Client(Depot, cluster=[address]) as client:
-            await client.call(Depot.store, "eve", 1)
-
-
-async def write_program(program: str, directory: Path, cli: CliProcess) -> None:
-    address, stopped = free_address(), directory / "stopped"
-    async with open_node(program, address, stopped) as node, AsyncExitStack() as stack:
-        raft = node if isinstance(node, Raft) else node.raft
-        await raft.ready(timeout=60)
-        if program == "jobs":
-            await stack.enter_async_context(node.lock("report", ttl=3600))
-        await globals()[f"fill_{program}"](node, address, directory / "call.json")
-        shutil.copytree(stopped, directory / "crashed")  # the files that SIGKILL would leave
-        await cli.run_json("backup", address, directory / "backup")
-        async with create_client(address) as client:
-            (directory / "report.json").write_text(json.dumps((await client.inspect()).as_dict()))
-
-
-async def write_programs(directory: Path) -> None:
+async def save_running_node(address: str, directory: Path) -> None:
+    """Write the files that need the running node. Its data directory is `stopped`."""
+    shutil.copytree(directory / "stopped", directory / "crashed")  # as SIGKILL would leave them
     async with CliProcess() as cli:
-        for program in PROGRAMS:
-            await write_program(program, directory / program, cli)
+        await cli.run_json("backup", address, directory / "backup")
+    async with create_client(address) as client:
+        (directory / "report.json").write_text(json.dumps((await client.inspect()).as_dict()))
+
+
+async def write_machine(top: Path) -> None:
+    address, directory = free_address(), top / "machine"
+    async with Raft.open(Words(), **node_options(address, directory / "stopped")) as raft:
+        await raft.ready(timeout=60)
+        await fill_machine(raft, address, directory / "call.json")
+        await save_running_node(address, directory)
 
 
 def pack(directory: Path) -> bytes:
@@ -133,16 +93,17 @@ def pack(directory: Path) -> bytes:
     return packed.getvalue()
 
 
-def main() -> None:
-    archive = RELEASES / f"{VERSION}.tar.xz"
+def write_archive(releases: Path, write: Callable[[Path], Coroutine[None, None, None]]) -> None:
+    """Pack the folders of the programs, which `write` creates in its argument."""
+    archive = releases / f"{VERSION}.tar.xz"
     if archive.exists():
         sys.exit(f"{archive} exists. Users can have such data, so it must stay as it is")
     host = patch("socket.gethostname", return_value="host")  # a lock stores it
     with TemporaryDirectory() as temporary, time_machine.travel(WRITTEN), host:
-        asyncio.run(write_programs(Path(temporary)))
-        RELEASES.mkdir(exist_ok=True)
+        asyncio.run(write(Path(temporary)))
+        releases.mkdir(exist_ok=True)
         archive.write_bytes(pack(Path(temporary)))
 
 
 if __name__ == "__main__":
-    main()
+    write_archive(RELEASES, write_machine)

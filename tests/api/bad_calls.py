@@ -118,13 +118,6 @@ RAFT: Final[Table] = {
     "watch": {"interval": "interval"},
     "wait": _TIMED,
 }
-EXTENSION: Final[Table] = {
-    "services": {},
-    "majority_clock": {},
-    "serve": {"service": "service"},
-    "request": {"data": "payload", "timeout": "timeout", "caller": "caller"},
-    "leadership": {"term": "term"},
-}
 WAIT: Final[Table] = {
     "until": {"condition": "callback", "what": "text"},
     "applied_index_at_least": {"index": "index"},

@@ -6,6 +6,7 @@ Each argument is tested with values of wrong types, and with empty, oversized an
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -22,6 +23,8 @@ from raftify import (
     Raft,
     RaftServiceClient,
     create_client,
+    export_metrics,
+    serve_http,
 )
 from raftify.api.wait import Wait
 from raftify.config import TlsConfig
@@ -29,8 +32,6 @@ from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
 from raftify.storage import ArchiveReader, LogReader
 from raftify.storage.rocksdb import RocksDbStorage
-from raftify_objects.host.extension import calls_of
-from raftify_objects.host.service_calls import ServiceCalls
 from tests.api import bad_calls
 from tests.api.bad_calls import (
     CLIENT,
@@ -43,7 +44,7 @@ from tests.api.bad_calls import (
     public_calls,
 )
 from tests.api.bad_values import MAX_PROPOSAL_BYTES, Anything
-from tests.support.local_cluster import make_config
+from tests.support.local_cluster import LocalNode, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
@@ -60,20 +61,27 @@ class TallyWithQuery(Tally):
 
 
 @asynccontextmanager
-async def two_nodes() -> AsyncIterator[tuple[Raft[TallyWithQuery], Raft[TallyWithQuery]]]:
+async def two_nodes(
+    machine: type[Tally] = TallyWithQuery,
+) -> AsyncIterator[tuple[Raft[Tally], Raft[Tally]]]:
     """Run a leader and a follower over gRPC."""
     addresses = {1: free_address(), 2: free_address()}
     config = make_config(
         initial_peers=Peers(addresses), max_proposal_bytes=MAX_PROPOSAL_BYTES, request_timeout=2.0
     )
     one, two = (
-        Raft.bootstrap(i, addresses[i], MemStorage.create(), TallyWithQuery(), config)
-        for i in addresses
+        Raft.bootstrap(i, addresses[i], MemStorage.create(), machine(), config) for i in addresses
     )
     async with one, two:
         leader_id = await one.wait_for_leader(timeout=30)
         await two.wait(30).leader(leader_id)
         yield (one, two) if leader_id == 1 else (two, one)
+
+
+def check_complete(table: bad_calls.Table, kind: type) -> None:
+    assert {name: sorted(arguments) for name, arguments in table.items()} == {
+        name: sorted(arguments) for name, arguments in public_calls(kind).items()
+    }
 
 
 async def check_table(owner: Any, table: bad_calls.Table) -> list[str]:
@@ -88,17 +96,13 @@ async def check_table(owner: Any, table: bad_calls.Table) -> list[str]:
     ("kind", "table"),
     [
         (Raft, RAFT),
-        (ServiceCalls, bad_calls.EXTENSION),
         (Wait, WAIT),
         (RaftServiceClient, CLIENT),
         (LogReader, LOG_READER),
     ],
 )
 def test_the_table_lists_all_calls_and_arguments(kind: type, table: bad_calls.Table) -> None:
-    calls = public_calls(kind)
-    assert {name: sorted(arguments) for name, arguments in table.items()} == {
-        name: sorted(arguments) for name, arguments in calls.items()
-    }
+    check_complete(table, kind)
 
 
 @pytest.mark.slow
@@ -109,7 +113,6 @@ async def test_methods_of_raft(which: int) -> None:
         raft = nodes[which]
         members = raft.get_peers()
         assert "\n".join(await check_table(raft, RAFT)) == ""
-        assert "\n".join(await check_table(calls_of(raft), bad_calls.EXTENSION)) == ""
         assert "\n".join(await check_table(raft.wait(0.2), WAIT)) == ""
         assert await raft.propose(b"later", timeout=30) == b"later:1"
         await raft.read_index()
@@ -151,6 +154,35 @@ async def test_functions_without_a_node(
     }
     assert sorted(parameters(functions[name])) == sorted(FUNCTIONS[name])
     assert "\n".join(await find_accepted_values(functions[name], name, FUNCTIONS[name])) == ""
+
+
+async def check_expressions(calls: list[str], instance: object, **names: object) -> None:
+    """Each call must raise ConfigError for each value of `bad`. One of them is `instance`."""
+
+    async def run(call: str, bad: object) -> None:
+        tools = {"serve_http": serve_http, "export_metrics": export_metrics}
+        result = eval(call, {**tools, **names, "bad": bad})
+        if inspect.isawaitable(result):
+            await result
+
+    for call in calls:
+        for bad in (object(), "text", -1, float("nan"), [None], instance):
+            with pytest.raises(ConfigError):
+                await run(call, bad)
+
+
+@pytest.mark.real
+async def test_sessions_and_monitoring(node: LocalNode) -> None:
+    calls = [
+        "raft.session().propose(bad)",
+        "raft.session().propose(b'', timeout=bad)",
+        "serve_http(bad, 'a:1').__aenter__()",
+        "serve_http(raft, bad).__aenter__()",
+        "serve_http(raft, 'a:1', console=bad).__aenter__()",
+        "export_metrics(bad)",
+        "export_metrics(raft, bad).__enter__()",
+    ]
+    await check_expressions(calls, Tally(), raft=node.raft)
 
 
 INVALID: list[Any] = [

@@ -8,20 +8,14 @@ from typing import Any
 
 import pytest
 
-from addons.objects.tests.support.states import Bank
 from raftify import ConfigError, Raft, blocking, create_client
 from raftify.api.arguments import cluster_settings
 from raftify.cli.main import make_parser
-from raftify_objects import Client, Locks, Node
-from raftify_objects.testing import MemoryCluster
 from tests.support.machines import Tally
 
 Addresses = Callable[..., list[str]]
-
-
-def of_client(*cluster: Any) -> list[str]:
-    client = Client(Bank, cluster=cluster[0]) if cluster else Client(Bank)
-    return client.raft.addresses()
+#: Values of `cluster` with an empty address.
+EMPTY = ["", [], "a:1,,b:1", "a:1,", ","]
 
 
 def of_blocking_client(*cluster: Any) -> list[str]:
@@ -39,7 +33,6 @@ def of_node(cluster: Any) -> list[str]:
 
 CLIENTS: list[Addresses] = [
     lambda *cluster: create_client(*cluster).addresses(),
-    of_client,
     of_blocking_client,
 ]
 
@@ -61,7 +54,7 @@ def test_the_variable_is_the_default_of_clients(
 
 
 @pytest.mark.parametrize("addresses", [*CLIENTS, of_node])
-@pytest.mark.parametrize("cluster", ["", [], "a:1,,b:1", "a:1,", ","])
+@pytest.mark.parametrize("cluster", EMPTY)
 def test_an_empty_address_is_refused_and_not_replaced(
     addresses: Addresses, cluster: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,51 +63,11 @@ def test_an_empty_address_is_refused_and_not_replaced(
         addresses(cluster)
 
 
-@pytest.mark.parametrize("value", ["a:1,", "a:0"])
+@pytest.mark.parametrize("value", ["", "a:1,", "a:0"])
 def test_an_unusable_variable_is_named(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTIFY_ADDRESS", value)
     with pytest.raises(ConfigError, match="RAFTIFY_ADDRESS"):
-        Client(Bank)
-
-
-async def test_a_client_without_an_address_fails_at_its_use(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setenv("RAFTIFY_ADDRESS", "")
-    client = Client(Bank)
-    uses: list[Callable[[], Any]] = [
-        create_client,
-        client.__aenter__,
-        lambda: client.call(Bank.deposit, "ann"),
-        lambda: client.with_options(stale=True).read(Bank.balance, "ann"),
-        client.watch,
-        lambda: Client(Locks).lock("a").__aenter__(),
-    ]
-    for use in uses:
-        with pytest.raises(ConfigError, match="RAFTIFY_ADDRESS"):
-            await use()
-    await client.close()
-
-
-def test_a_client_without_an_address_uses_a_later_memory_cluster(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.delenv("RAFTIFY_ADDRESS", raising=False)
-    client = blocking.Client(Bank)
-    with MemoryCluster(), client:
-        client.call(Bank.deposit, "ann")
-        assert blocking.Client(Bank).read(Bank.balance, "ann") == 1
-
-
-async def test_a_memory_cluster_reads_the_addresses_in_the_same_way(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setenv("RAFTIFY_ADDRESS", "b:1")
-    with MemoryCluster():
-        node = Node(Bank, address="a:1", cluster="a:1,b:1", data_dir="unused")
-        async with node, Client(Bank) as client:
-            await node.call(Bank.deposit, "ann")
-            assert await client.read(Bank.balance, "ann") == 1
+        create_client()
 
 
 async def test_a_node_never_reads_the_variable(
@@ -124,13 +77,12 @@ async def test_a_node_never_reads_the_variable(
     place: dict[str, Any] = {"address": "127.0.0.1:1", "cluster": None, "data_dir": tmp_path}
     with pytest.raises(ConfigError, match="cluster must be a list"):
         Raft.open(Tally(), **place)
-    node = Node(Bank, **place)
-    with pytest.raises(ConfigError, match="cluster must be a list"):
-        await node.__aenter__()
     with pytest.raises(ConfigError, match="peer_addr must be"):
         await Raft.request_id("127.0.0.1:2", place["cluster"], timeout=1)
     with pytest.raises(SystemExit):
-        make_parser().parse_args(["serve", "bank:Bank", "--address", "a:1", "--data-dir", "data"])
+        make_parser().parse_args(
+            ["serve", "store:HashStore", "--address", "a:1", "--data-dir", "data"]
+        )
     assert "required: --cluster" in capsys.readouterr().err
 
 

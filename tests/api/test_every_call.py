@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import pkgutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from fnmatch import fnmatchcase
 from importlib import import_module
 from typing import Any, Final
@@ -17,7 +17,6 @@ from tests.api.bad_calls import CLIENT, FUNCTIONS, LOG_READER, RAFT, WAIT
 #: The packages that programs import. WITHOUT_ROWS lists the other modules with an `__all__`.
 PACKAGES: Final = (
     "raftify",
-    "raftify.extensions",
     "raftify.client",
     "raftify.config",
     "raftify.storage",
@@ -26,9 +25,7 @@ PACKAGES: Final = (
 WITHOUT_ROWS: Final = {
     "raftify.core": "called only by a driver; tested in tests/core/test_invalid_input.py",
     "raftify.transport": "called by the node; programs connect with `create_client`",
-    "raftify_objects.host.grpc_services": "tested in addons/objects/tests/json_calls",
     "raftify.config.protection": "tested in tests/config/test_secret.py",
-    "raftify_objects.host.replay": "tested in addons/objects/tests/test_open_backup.py and tests/cli",
     "raftify.cli.main": "tested in tests/cli",
     "raftify.blocking": "passes its arguments to the asyncio API",
     "raftify.testing*": "used only in tests, where any exception is sufficient",
@@ -45,25 +42,6 @@ ROWS: Final = {
 #: Why a call has no row, by name or pattern.
 REASONS: Final = {
     "Abstract*": "implemented by users, called by the node",
-    "PersistentStateMachine*": "implemented by users, called by the node",
-    "Table*": "created by a command or a read; tested in addons/objects/tests/state",
-    **dict.fromkeys(["Index*", "Matches*", "index"], "tested in addons/objects/tests/indexes"),
-    **dict.fromkeys(["HeldLock*", "LockHolder*", "Locks*"], "tested in addons/objects/tests/locks"),
-    **dict.fromkeys(["Migration*", "each"], "tested in addons/objects/tests/upgrades"),
-    **dict.fromkeys(
-        ["State", "StoredAs"], "checked with the class; tested in addons/objects/tests"
-    ),
-    **dict.fromkeys(
-        ["Context.*", "Cron", "Effect*", "Scheduled*", "effect"],
-        "tested in addons/objects/tests/jobs",
-    ),
-    **dict.fromkeys(
-        ["open_backup", "BackupReader"], "tested in addons/objects/tests/test_open_backup.py"
-    ),
-    "split_request": "gets the bytes that the node passes to a `Service`",
-    "Service*": "tested in test_service.py",
-    **dict.fromkeys(["Caller", "Leadership"], "created by the node"),
-    "Leadership.*": "tested in test_service.py",
     "StreamingStateMachine*": "implemented by users, called by the node",
     "StableStorage.*": "implemented by users, called by the node",
     "LmdbStorage.*": "called by the node; tested in tests/storage",
@@ -79,14 +57,8 @@ REASONS: Final = {
     "Raft": "created by its method `bootstrap`",
     "RaftServiceClient": "created by `create_client`",
     "Connect": "a type",
-    "NodeMonitor*": "created by `Raft` and `Node`",
-    **dict.fromkeys(
-        ["Node*", "Client*", "command", "query", "serve_http", "export_metrics"],
-        "tested in addons/objects/tests/test_arguments.py",
-    ),
-    "Session*": "created by `session`; tested in addons/objects/tests/test_arguments.py",
-    **dict.fromkeys(["Change*", "Context", "LeaderTask", "Wait", "Watch"], "a return value"),
-    "ClusterWatch": "a return value",
+    **dict.fromkeys(["serve_http", "export_metrics"], "tested in test_bad_calls.py"),
+    "Session*": "created by `session`; tested in test_bad_calls.py",
     "BinaryWriter*": "a type",
     "ArchiveReader.entries": "tested in tests/storage/test_log_archive.py",
     "Address": "created by its method `parse`; otherwise a string, validated where it is used",
@@ -98,10 +70,7 @@ REASONS: Final = {
     "Problem*": "a value, validated where it is used",
     "ClusterView": "a return value",
     "Membership*": "a return value; its methods find nothing for an unknown id",
-    **dict.fromkeys(
-        ["*Metrics", "NodeReport", "ReportedEvent", "LatencyHistogram", "ReportedEntry", "Health"],
-        "a return value",
-    ),
+    **dict.fromkeys(["*Metrics", "NodeReport", "Health"], "a return value"),
     "Peers.from_membership": "called only by nodes and clients",
     "StoreIdentity": "a return value",
     "WriteBatch": "created by the node",
@@ -128,21 +97,24 @@ def public_callables(package: str) -> Iterator[tuple[str, Callable[..., Any]]]:
             yield name, found
 
 
-def needs_no_row(name: str, function: Callable[..., Any]) -> bool:
-    """Return True if the call has no parameters, or if REASONS contains it."""
-    if any(fnmatchcase(name, pattern) for pattern in REASONS):
-        return True
-    return not [p for p in inspect.signature(function).parameters if p != "self"]
+def calls_without_a_reason(packages: Iterable[str], reasons: Iterable[str]) -> set[str]:
+    """Return the public calls that have parameters, and match no pattern of `reasons`."""
+    return {
+        name
+        for package in packages
+        for name, function in public_callables(package)
+        if not any(fnmatchcase(name, pattern) for pattern in reasons)
+        and inspect.signature(function).parameters.keys() - {"self"}
+    }
+
+
+def unused_reasons(packages: Iterable[str], reasons: Iterable[str]) -> list[str]:
+    names = {name for package in packages for name, _ in public_callables(package)}
+    return [each for each in reasons if not any(fnmatchcase(name, each) for name in names)]
 
 
 def test_every_public_call_has_a_row_or_a_reason() -> None:
-    missing = {
-        name
-        for package in PACKAGES
-        for name, function in public_callables(package)
-        if name not in ROWS and not needs_no_row(name, function)
-    }
-    assert missing == set()
+    assert calls_without_a_reason(PACKAGES, REASONS) - ROWS == set()
 
 
 @pytest.mark.slow
@@ -161,8 +133,7 @@ def test_all_packages_with_public_names_are_listed() -> None:
 
 
 def test_all_reasons_are_used() -> None:
-    names = {name for package in PACKAGES for name, _ in public_callables(package)}
-    assert [p for p in REASONS if not any(fnmatchcase(name, p) for name in names)] == []
+    assert unused_reasons(PACKAGES, REASONS) == []
 
 
 def test_all_kinds_of_calls_are_found() -> None:

@@ -26,7 +26,6 @@ from raftify.sessions import OPEN_ENTRY, SessionTable, file_header, split_snapsh
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
-from raftify_objects.host.extension import calls_of
 from tests.support.machines import Tally
 from tests.support.simulation import follower, simulated, tally
 
@@ -119,7 +118,7 @@ async def test_a_majority_overrules_a_wrong_clock_in_the_time_of_the_log(
     cluster: SimulatedCluster,
 ) -> None:
     leader = await cluster.leader()
-    await cluster.until(lambda: calls_of(leader.raft).majority_clock() is not None)
+    await cluster.until(lambda: leader.runtime.context.majority_clock() is not None)
     for error in (3e8, -3600):
         assert await stamp_error(cluster, leader, error) == pytest.approx(0, abs=1)
 

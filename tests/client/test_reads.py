@@ -10,10 +10,8 @@ import pytest
 
 from raftify.client import RaftServiceClient
 from raftify.client.spread_reads import MIN_PATIENCE, PERIOD, SpreadReads
-from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed
+from raftify.errors import QueryFailed
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
-from raftify_objects.host.extension import calls_of
-from raftify_objects.host.service import Service
 from tests.support.machines import PlainTally
 from tests.support.simulation import follower, simulated
 
@@ -95,36 +93,6 @@ async def test_clients_spread_their_reads_over_all_members(
             assert len((await client.query(b"")).split()) == number
             await asyncio.sleep(PERIOD)
     assert all(node.machine.queries for node in cluster.running())
-
-
-def start_query(data: bytes, future: asyncio.Future[bytes]) -> None:
-    """Answer only the query b"fast"."""
-    if data == b"fast":
-        future.set_result(data)
-    elif data == b"bug":
-        raise KeyError("confidential")
-
-
-@simulated(1, max_pending_requests=4)
-async def test_a_slow_query_keeps_neither_the_results_nor_the_places_of_its_batch(
-    cluster: SimulatedCluster,
-) -> None:
-    node = await cluster.leader()
-    calls_of(node.raft).serve(Service(start_query=start_query))
-
-    def start(*queries: bytes) -> list[asyncio.Future[bytes]]:
-        return [asyncio.ensure_future(node.runtime.api.query(q, timeout=5)) for q in queries]
-
-    fast, bug, cancelled, slow, excess = start(b"fast", b"bug", b"", b"", b"fast")
-    assert await fast == b"fast"
-    assert isinstance(excess.exception(), Overloaded)
-    with pytest.raises(QueryFailed, match="see the log"):
-        await bug
-    cancelled.cancel()
-    await asyncio.sleep(1)
-    assert await asyncio.gather(*start(*[b"fast"] * 3)) == [b"fast"] * 3
-    with pytest.raises(DeadlineExceeded):
-        await slow
 
 
 @pytest.mark.parametrize("fault", ["lags", "slow link", "cut off", "stopped", "fails"])

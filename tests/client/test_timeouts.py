@@ -9,14 +9,12 @@ from copy import copy
 
 import pytest
 
-from addons.objects.tests.support.states import Bank
 from raftify import Config, create_client
 from raftify.errors import NoLeader, RaftifyError
 from raftify.errors.timeouts import name_timeout, timed_out
 from raftify.testing.simulation import SimulatedCluster
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.codec import decode_error, encode_error
-from raftify_objects import Client
 from tests.support.fake_cluster import FakeCluster
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
@@ -98,5 +96,3 @@ async def test_a_client_has_the_timeouts_of_its_config() -> None:
         assert "0.02" in await seconds_in_error(client.propose(b"a"))
         assert "0.03" in await seconds_in_error(client.leave_joint())
         assert "0.03" in await seconds_in_error(client.transfer_leader())
-    async with Client(Bank, cluster=free_address(), config=config) as bank:
-        assert "0.02" in await seconds_in_error(bank.read(Bank.balance, "ann"))

@@ -22,8 +22,6 @@ from raftify.storage import LogReader
 from raftify.transport.connection.authority import Authority
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.wire.records import encode_peers
-from raftify_objects import Client, Locks, Node, Table, command, query
-from raftify_objects.errors import ChangesLost
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 
@@ -255,41 +253,3 @@ async def test_machines_with_other_certificates(machines: Machines) -> None:
     await until(
         lambda: {p.name for p in joined.metrics().membership.peers.values()} == {"one", "two"}
     )
-
-
-class Numbers(Locks):
-    values: Table[str, int]
-
-    @command
-    def put(self, name: str, value: int) -> None:
-        self.values[name] = value
-
-    @query
-    def get(self, name: str) -> int | None:
-        return self.values.get(name)
-
-
-async def test_fencing_tokens_exceed_those_of_lost_clusters(machines: Machines) -> None:
-    """One client runs all the time. The second restore uses an older backup than the first."""
-    address = machines.addresses[0]
-    files = [machines.path / "older", machines.path / "newer"]
-    tokens = []
-    async with Client(Numbers, cluster=address) as client:
-        for count in range(3):
-            if count:
-                machines.file = files.pop()
-                await machines.restore(str(count), address)
-            data = machines.path / str(count)
-            async with Node(Numbers, address=address, cluster=address, data_dir=data) as node:
-                await node.raft.ready(timeout=60)
-                for file in files if count == 0 else ():
-                    await client.call(Numbers.put, file.name, 1)
-                    await machines.run("backup", address, file)
-                assert await client.read(Numbers.get, "newer") == (1 if count < 2 else None)
-                async with client.lock("report") as lease:
-                    tokens.append(lease.token)
-                if count:
-                    # The lost cluster could have given out many further tokens.
-                    assert tokens[-2] + 1000 < tokens[-1]
-                    with pytest.raises(ChangesLost):
-                        await anext(await client.watch(after=tokens[-2]))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,16 +20,11 @@ from raftify.config.secret import generate_secret
 from raftify.errors import ConfigError
 from raftify.testing import MemoryNetwork
 from raftify.transport.connection.tls import files_of
-from raftify_objects import Node, State
 from tests.support.machines import Tally
 
 OLD, NEW = str(generate_secret()), str(generate_secret())
 LOCAL = "127.0.0.1:7171"
 OUTSIDE = "10.0.0.1:7171"
-
-
-class Empty(State):
-    count: int = 0
 
 
 @pytest.fixture(autouse=True)
@@ -137,7 +134,7 @@ def test_variables_win_over_the_file() -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["status a:1", "serve bank:Bank --address=a:1 --cluster=a:1 --data-dir=d"]
+    "command", ["status a:1", "serve store:HashStore --address=a:1 --cluster=a:1 --data-dir=d"]
 )
 def test_options_win_over_variables(
     command: str, monkeypatch: pytest.MonkeyPatch, tls: TlsConfig
@@ -196,16 +193,22 @@ def test_other_hosts_need_protection(host: str, tls: TlsConfig) -> None:
         check_protected(Config(tls=optional), addresses)
 
 
-@pytest.mark.parametrize("argument", ["address", "listen_address", "peer_address"])
-async def test_a_node_refuses_an_open_port_before_it_creates_files(argument: str) -> None:
+each_address = pytest.mark.parametrize("argument", ["address", "listen_address", "peer_address"])
+
+
+async def check_refusal_of_an_open_port(start: Callable[..., Any], argument: str) -> None:
+    """`start` takes the options of `Raft.open`. Its node would use the working directory."""
     options: dict[str, Any] = {"address": LOCAL, "cluster": [LOCAL], "data_dir": "data"}
     options[argument] = "10.0.0.1:7172"
-    starts: list[Any] = [lambda **o: Raft.open(Tally(), **o), lambda **o: Node(Empty, **o)]
-    for start in starts:
-        with pytest.raises(ConfigError, match=r"anyone who reaches 10\.0\.0\.1:7172"):
-            async with start(**options):
-                pass
+    with pytest.raises(ConfigError, match=r"anyone who reaches 10\.0\.0\.1:7172"):
+        async with start(**options):
+            pass
     assert "data" not in os.listdir()  # noqa: PTH208
+
+
+@each_address
+async def test_a_node_refuses_an_open_port_before_it_creates_files(argument: str) -> None:
+    await check_refusal_of_an_open_port(partial(Raft.open, Tally()), argument)
 
 
 def test_bootstrap_refuses_an_open_port_or_warns(caplog: pytest.LogCaptureFixture) -> None:

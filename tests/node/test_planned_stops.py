@@ -14,8 +14,6 @@ from raftify.api.raft import Raft
 from raftify.core.types import Role
 from raftify.errors import ConfChangeRejected, ConfigError, NodeStopped, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify_objects.host.extension import calls_of
-from raftify_objects.host.service import Service
 from tests.support.simulation import membership, simulated
 
 #: Seconds: much longer than a leader transfer, and much shorter than an election timeout.
@@ -198,8 +196,8 @@ async def test_stopping_a_follower_does_not_affect_the_leader(cluster: Simulated
 
 
 async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asyncio.Task[None]:
-    """Call `quit` on a follower whose `Service.stop` takes 3 s."""
-    calls_of(node.raft).serve(Service(stop=lambda: asyncio.sleep(3)))
+    """Call `quit` on a follower whose `Extension.stop` takes 3 s."""
+    vars(node.raft._extension)["stop"] = lambda: asyncio.sleep(3)
     stopping = asyncio.create_task(node.stop())
     await cluster.until(lambda: node.runtime.state.is_quitting)
     return stopping
@@ -210,14 +208,9 @@ async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
     leader = await cluster.leader()
     node = others(cluster, leader)[0]
-    term = leader.runtime.state.term
     stopping = await begin_slow_stop(cluster, node)
     await asyncio.sleep(SOON)  # it answers a heartbeat
-    began = cluster.now
 
-    await leader.call(lambda raft: calls_of(raft).leadership(term).transfer([node.id]))
-    assert (cluster.now, leader.runtime.state.term) == (began, term)
-    assert node.id not in calls_of(leader.raft).leadership(term).versions()
     with pytest.raises(ConfChangeRejected, match="is stopping"):
         await leader.raft.transfer_leader(node.id)
 

@@ -18,12 +18,23 @@ from raftify.storage import LogReader
 from raftify.storage.backend import LocalDirectory
 from raftify.storage.history.log_archive import ArchiveReader
 from raftify.storage.records.directory import set_aside_log, take_back_log
-from raftify_objects.store.replica import Replica
 from tests.storage.making import fill, make_entries
 
 
 def contents(top: Path) -> dict[Path, tuple[int, bytes]]:
     return {p: (p.lstat().st_mode, p.read_bytes() if p.is_file() else b"") for p in top.rglob("*")}
+
+
+def check_link_is_refused(path: Path, other: Path, uses: list[Callable[[], object]]) -> None:
+    """Replace `path` with a link into the folder `other`. Each use must fail and change nothing."""
+    path.symlink_to(target := path.rename(other / "target"))
+    before = contents(other)
+    for use in uses:
+        with pytest.raises(StorageError, match=re.escape(f"{path} is a symbolic link")):
+            use()
+    assert contents(other) == before
+    path.unlink()
+    target.rename(path)
 
 
 @pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
@@ -49,13 +60,10 @@ def test_no_file_is_opened_through_a_link(
     set_aside_log(data)
     with closing(open_backend(backend, data)) as storage:
         fill(storage)
-    (replica := Replica(data)).reset()
-    replica.close(b"checkpoint")
-    for name in ("ORIGIN.new", "log.mdb.new", "restore.new", "records/CURRENT.new"):
+    for name in ("ORIGIN.new", "log.mdb.new", "restore.new"):
         (data / name).touch()
 
     for_archive: list[Callable[[], object]] = [lambda: ArchiveReader(archive), create]
-    for_records: list[Callable[[], object]] = [replica.read_checkpoint, replica.reset]
     for_log: list[Callable[[], object]] = [
         create,
         lambda: LogReader.open(data),
@@ -63,21 +71,17 @@ def test_no_file_is_opened_through_a_link(
         lambda: take_back_log(data, data / "old-1"),
         lambda: run("recover", str(data), "--yes"),
         lambda: run(
-            "serve", "raftify_objects:Locks", "--address=a:1", "--cluster=a:1", f"--data-dir={data}"
+            "serve",
+            "tests.support.machines:Tally",
+            "--address=a:1",
+            "--cluster=a:1",
+            f"--data-dir={data}",
         ),
     ]
     paths = [*data.rglob("*"), *archive.rglob("*")]
-    assert {"LOCK", "ORIGIN", "snapshots", "old-1", "CLEAN"} < {path.name for path in paths}
+    assert {"LOCK", "ORIGIN", "snapshots", "old-1"} < {path.name for path in paths}
     for path in paths:
-        path.symlink_to(target := path.rename(other / "target"))
-        before = contents(other)
-        is_record = path.is_relative_to(data / "records")
-        for use in for_archive if path.parent == archive else for_records if is_record else for_log:
-            with pytest.raises(StorageError, match=re.escape(f"{path} is a symbolic link")):
-                use()
-        assert contents(other) == before
-        path.unlink()
-        target.rename(path)
+        check_link_is_refused(path, other, for_archive if path.parent == archive else for_log)
 
 
 def test_a_link_that_appears_later_is_not_read(tmp_path: Path) -> None:

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import raftify
+import raftify_objects
 from addons.objects.tests.support.states import Bank
 from examples.support.children import TOP
-from raftify import errors
-from raftify.errors import ConfigError
+from tests.api.test_bad_calls import check_expressions
 from tests.support.ports import free_address
 
 CALLS = [
@@ -33,12 +33,8 @@ CALLS = [
     "node.read(bad)",
     "node.call(Bank.deposit, 'a', [bad])",
     "node.read(Bank.balance, [bad])",
-    "node.raft.session().propose(bad)",
-    "node.raft.session().propose(b'', timeout=bad)",
-    "serve_http(bad, 'a:1').__aenter__()",
     "serve_http(node, bad).__aenter__()",
     "serve_http(node, 'a:1', console=bad).__aenter__()",
-    "export_metrics(bad)",
     "export_metrics(node, bad).__enter__()",
     "command(bad)",
     "query(bad)",
@@ -49,22 +45,17 @@ CALLS = [
 @pytest.mark.real
 async def test_invalid_arguments(tmp_path: Path) -> None:
     address = free_address()
-    names = {name: getattr(raftify, name) for name in raftify.__all__}
-    place = {"address": address, "cluster": [address], "data_dir": tmp_path}
+    place: dict[str, Any] = {"address": address, "cluster": [address], "data_dir": tmp_path}
 
-    async def run(call: str, bad: object) -> None:
-        result = eval(call, {**names, "Bank": Bank, "place": place, "node": node, "bad": bad})
-        if inspect.isawaitable(result):
-            await result
-
-    async with names["Node"](Bank, **place) as node:
-        for call in CALLS:
-            for bad in (object(), "text", -1, float("nan"), [None], Bank()):
-                with pytest.raises(ConfigError):
-                    await run(call, bad)
+    names = {name: getattr(raftify_objects, name) for name in raftify_objects.__all__}
+    async with raftify_objects.Node(Bank, **place) as node:
+        await check_expressions(CALLS, Bank(), Bank=Bank, place=place, node=node, **names)
 
 
 def test_the_package_exports_the_errors_of_the_guide() -> None:
     words = re.findall(r"`(\w+)`", (TOP / "addons/objects/docs/guides/commands.md").read_text())
-    named = {w for w in words if getattr(vars(errors).get(w), "__module__", "") == errors.__name__}
-    assert named <= {*raftify.__all__}
+    for package, module in ((raftify, raftify.errors), (raftify_objects, raftify_objects.errors)):
+        own = {
+            w for w in words if getattr(vars(module).get(w), "__module__", "") == module.__name__
+        }
+        assert own <= {*package.__all__}

@@ -8,8 +8,12 @@ from typing import Any
 import pytest
 
 from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
+from raftify import Config
 from raftify.errors import DeadlineExceeded, LocalApplyPending, NoLeader
 from raftify.testing.simulation import SimulatedNode
+from raftify_objects import Client
+from tests.client.test_timeouts import seconds_in_error
+from tests.support.ports import free_address
 
 LOADING = r"is still loading its data\. Use a longer timeout"
 
@@ -88,3 +92,9 @@ async def test_a_node_without_a_leader_names_the_next_step(members: Members) -> 
     follower.crash()
     with pytest.raises(NoLeader, match="`raftify-cli status` that a majority of the members runs"):
         await members.read(node, Bank.balance, "ann")
+
+
+@pytest.mark.real
+async def test_a_client_has_the_timeout_of_its_config() -> None:
+    async with Client(Bank, cluster=free_address(), config=Config(proposal_timeout=0.02)) as bank:
+        assert "0.02" in await seconds_in_error(bank.read(Bank.balance, "ann"))

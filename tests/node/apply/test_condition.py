@@ -15,11 +15,12 @@ from raftify.errors import (
     StorageFull,
 )
 from raftify.node.apply.condition import StateCondition, StateVerdict
-from raftify_objects.store.replica import Replica
+from raftify.node.extended_machine import PersistentStateMachine
+from tests.support.machines import persistent_machine
 
 ERROR = StateDiverged("another digest", index=7)
 #: The transitions that need arguments, and the damage that a state machine reports itself.
-STEPS: dict[str, Callable[[StateCondition, Replica], None]] = {
+STEPS: dict[str, Callable[[StateCondition, PersistentStateMachine], None]] = {
     "differ_from_majority": lambda condition, _: condition.differ_from_majority(ERROR),
     "begin_wait_for_space": lambda condition, _: condition.begin_wait_for_space(StorageFull("x")),
     "damage": lambda _, machine: setattr(machine, "damage", "a bad record"),
@@ -31,7 +32,7 @@ INSTALL = f"{RESTORE} replace_by_leader_snapshot"
 
 def after(steps: str, *, is_persistent: bool = False) -> StateCondition:
     """Return a new condition after the transitions that are named in `steps`."""
-    machine = Replica(None)
+    machine = persistent_machine()
     condition = StateCondition(machine if is_persistent else None)
     for name in steps.split():
         if name in STEPS:

@@ -25,8 +25,7 @@ from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.extended_machine import PersistentStateMachine
 from raftify.sessions import OPEN_ENTRY, SessionTable
 from raftify.state_machine import BinaryWriter, StreamingStateMachine
-from raftify_objects.store.replica import Replica
-from tests.support.machines import PlainTally, Tally
+from tests.support.machines import PlainTally, Tally, persistent_machine
 
 
 class Gated(Tally):
@@ -317,7 +316,7 @@ async def test_large_results_end_a_batch(make_machine: type[Large | PlainLarge])
 async def test_a_batch_continues_at_the_entry_that_has_waited_for_space() -> None:
     worker = ThreadWorker("test")
     worker.clock = lambda: 0.0  # type: ignore[method-assign]  # a slow batch would end early
-    machine = Replica(None)
+    machine = persistent_machine()
     apply = Mock(side_effect=[b"A", StorageFull("full"), b"B", b"C"])
     machine.apply = apply  # type: ignore[method-assign]
     runner = StateMachineRunner(machine, executors(worker))
@@ -336,7 +335,7 @@ async def test_a_batch_continues_at_the_entry_that_has_waited_for_space() -> Non
 
 async def test_a_query_during_a_rebuild_can_be_repeated() -> None:
     worker = ThreadWorker("test")
-    machine = Replica(None)
+    machine = persistent_machine()
     runner = StateMachineRunner(machine, executors(worker))
     machine.damage = "a bad record"
     for query in runner.query(b""), runner.query_some(lambda: [b""], []):

@@ -13,9 +13,7 @@ import pytest
 from raftify.client import create_client
 from raftify.core.types import Message
 from raftify.errors import OutcomeUnknown, QuotaExceeded, StorageError, StorageFull
-from raftify.sessions import RESERVE_HEADER
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify_objects.host.extension import calls_of
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
 from tests.support.simulation import FEW_HEARTBEATS, simulated, tally
@@ -292,29 +290,3 @@ async def test_requests_for_ids_cannot_fill_the_storage(cluster: SimulatedCluste
     with pytest.raises(QuotaExceeded):
         await request_ids()
     await node.raft.read_index()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("sizes", [(SMALL, SMALL, SMALL), (LARGE, SMALL, SMALL)])
-@simulated(0, snapshot_entries=0, snapshot_bytes=0)
-async def test_the_leader_s_program_can_use_a_part_of_the_reserve(
-    cluster: SimulatedCluster, sizes: tuple[int, ...]
-) -> None:
-    one, two, three = await start(cluster, *sizes)
-    leadership = calls_of(one.raft).leadership(one.raft.metrics().term)
-    await asyncio.sleep(0.5)  # for the reports of the followers
-    with pytest.raises(QuotaExceeded):
-        await leadership.append(b"x" * (leadership.available_bytes + 1))
-    await leadership.append(b"x" * (leadership.available_bytes - 100))
-    await cluster.until(lambda: is_reported(two) and is_reported(three))
-    await asyncio.sleep(0.5)
-    assert leadership.available_bytes == 0
-    with pytest.raises(QuotaExceeded):
-        await leadership.append(b"x")
-    with pytest.raises(QuotaExceeded):
-        await two.raft.propose(RESERVE_HEADER + b"x")
-    calls = [leadership.append(b"y" * 1000, use_reserve=True) for _ in range(200)]
-    results = await asyncio.gather(*calls, return_exceptions=True)
-    assert {type(result) for result in results} == {bytes, QuotaExceeded}
-    await three.leave()
-    await cluster.wait_applied()

@@ -31,7 +31,6 @@ EXCEPTIONS = {
     (Raft, "leave"): "SimulatedNode.leave calls it",
     (Raft, "request_id"): "it uses gRPC; SimulatedCluster.ticket sends the same request",
     (Raft, "lifespan"): "it ends the process after a failure",
-    (Raft, "extension"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "request"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "require_program"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "lacks_isolation"): "the fault runs of replicated objects use it",

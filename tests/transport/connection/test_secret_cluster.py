@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +20,6 @@ from raftify.errors import (
     PermissionDenied,
 )
 from raftify.transport.connection.authority import issue_from_secret
-from raftify_objects import Client, State, command
-from raftify_objects.server.node import ServedNode
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -31,14 +28,6 @@ from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 pytestmark = pytest.mark.real
 
 OLD, NEW = generate_secret(), generate_secret()
-
-
-class Child(State):
-    count: int = 0
-
-    @command
-    def variables(self) -> list[str]:
-        return [name for name in os.environ if name.startswith("RAFTIFY_SECRET")]
 
 
 def single(tmp_path: Path, **options: Any) -> dict[str, Any]:
@@ -67,22 +56,26 @@ async def test_bootstrap_and_join_need_only_the_secret(caplog: pytest.LogCapture
 
 
 @pytest.mark.slow
-async def test_the_variable_protects_a_class_and_stays_out_of_its_child(
+async def test_the_variable_protects_a_node_and_stays_out_of_its_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTIFY_SECRET", OLD)
     options = single(tmp_path, name="Any Name")
-    async with ServedNode(Child, **options) as node:
-        await node.raft.ready()
+    async with Raft.open(Tally(), **options) as raft:
+        await raft.ready()
         assert await asyncio.to_thread(main, ["status", options["address"], "--wait=20"]) == EXIT_OK
         # Neither command waits: it would exceed the time limit of the test.
         status = ["status", options["address"], "--wait=3600"]
         assert await asyncio.to_thread(main, [*status, "--cluster-id=other"]) == 3
         monkeypatch.setenv("RAFTIFY_SECRET", NEW)
         assert await asyncio.to_thread(main, status) == 3
-        async with Client(Child, cluster=options["cluster"], secret=OLD) as client:
-            assert await client.call(Child.variables) == []
-    files = contents_of(tmp_path)
+        async with create_client(options["cluster"], secret=OLD) as client:
+            assert await client.propose(b"entry") == b"entry:1"
+    check_no_secret_is_stored(tmp_path)
+
+
+def check_no_secret_is_stored(directory: Path) -> None:
+    files = contents_of(directory)
     assert files
     assert not [
         content for content in files if OLD.encode() in content or b"PRIVATE KEY" in content
