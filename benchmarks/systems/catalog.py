@@ -85,7 +85,7 @@ ETCD = System(
 )
 SQLITE = System(
     "SQLite",
-    Program((*_PYTHON, "benchmarks.peers.records", "sqlite")),
+    Program((*_PYTHON, "addons.objects.benchmarks.peers.records", "sqlite")),
     package="pydantic",
     members=1,
     max_in_flight=1,
@@ -95,8 +95,8 @@ SQLITE = System(
 RECORDS = replace(
     SQLITE,
     title="raftify",
-    program=Program((*_WITH_SECRET, "benchmarks.peers.records", "node")),
-    client=(*_WITH_SECRET, "benchmarks.peers.records", "client"),
+    program=Program((*_WITH_SECRET, "addons.objects.benchmarks.peers.records", "node")),
+    client=(*_WITH_SECRET, "addons.objects.benchmarks.peers.records", "client"),
 )
 
 

@@ -21,17 +21,17 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+from addons.objects.tests.robustness.chaos.leases.faults import LEASE_FAULTS
+from addons.objects.tests.robustness.chaos.leases.runner import LeaseRun
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.chaos.faults import FAULTS
-from tests.robustness.chaos.layers import LAYERS
-from tests.robustness.chaos.leases.faults import LEASE_FAULTS
-from tests.robustness.chaos.leases.runner import LeaseRun
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
 from tests.robustness.chaos.power.cluster import missing_requirement
 from tests.robustness.chaos.power.faults import POWER_FAULTS
 from tests.robustness.chaos.power.runner import PowerRun
 from tests.robustness.chaos.report import as_json, as_text
 from tests.robustness.chaos.runner import ChaosRun, Findings, select
+from tests.robustness.chaos.stores import LAYERS
 from tests.robustness.chaos.volumes import Directory, best_volume
 from tests.support.arguments import count, natural
 from tests.support.network.interface import Network

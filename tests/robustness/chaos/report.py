@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
+from addons.objects.tests.robustness.chaos.leases.faults import LEASE_FAULTS
 from tests.robustness.chaos.faults import FAULTS
-from tests.robustness.chaos.leases.faults import LEASE_FAULTS
 from tests.robustness.chaos.power.faults import POWER_FAULTS
 from tests.robustness.chaos.runner import Findings
 

@@ -119,7 +119,7 @@ class PowerCluster(Cluster):
 
     async def _spawn(self, machine: Machine, settings: dict[str, Any]) -> Child:
         child = await self.children.spawn(
-            "tests.robustness.chaos.layer_member",
+            "tests.robustness.chaos.store_member",
             "--layer", self.layer,
             "--address", machine.address,
             "--cluster", *(m.address for m in self.machines.values()),

@@ -13,10 +13,10 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
+from addons.objects.tests.robustness.chaos.leases.users import LeaseUsers
+from addons.objects.tests.robustness.chaos.leases.workshop import FAILED, TTL, Workshop
 from examples.support.children import Child
 from tests.robustness.chaos.context import ELECTION_SECONDS, RunContext
-from tests.robustness.chaos.leases.users import LeaseUsers
-from tests.robustness.chaos.leases.workshop import FAILED, TTL, Workshop
 
 
 @dataclass

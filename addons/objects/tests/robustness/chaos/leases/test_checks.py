@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from addons.objects.tests.robustness.chaos.leases.checks import (
+    HolderWrite,
+    JobRun,
+    wrong_jobs,
+    wrong_updates,
+)
+from addons.objects.tests.robustness.chaos.leases.workshop import FAILED, Update
 from raftify.testing.history import Outcome
-from tests.robustness.chaos.leases.checks import HolderWrite, JobRun, wrong_jobs, wrong_updates
-from tests.robustness.chaos.leases.workshop import FAILED, Update
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
+from addons.objects.tests.robustness.chaos.leases.workshop import FAILED, Update
 from raftify.testing.history import Outcome
-from tests.robustness.chaos.leases.workshop import FAILED, Update
 
 
 class JobRun(NamedTuple):

@@ -80,7 +80,7 @@ class Steps:
 @needs_proc
 async def test_a_million_records_need_little_memory_and_pause_no_write(tmp_path: Path) -> None:
     """The limits allow for a loaded machine. With the state in memory, it took 875 MiB and 9 s."""
-    program = Program((sys.executable, "-m", "tests.robustness.load.large_state"))
+    program = Program((sys.executable, "-m", "addons.objects.tests.robustness.load.large_state"))
     async with Cluster.open(program, tmp_path) as cluster:
         cluster.allows_elections = True  # a pause shows in the slowest write
         steps = Steps(cluster, await cluster.start_client())

@@ -21,8 +21,8 @@ from examples.support.children import Handler, serve_commands
 from raftify import new_event_loop
 from raftify.errors import DeadlineExceeded
 from tests.robustness.chaos.exit_codes import exit_code
-from tests.robustness.chaos.layers import LAYERS, Layer, OpenLayer, Request
 from tests.robustness.chaos.node import make_config
+from tests.robustness.chaos.stores import LAYERS, Layer, OpenLayer, Request
 
 T = TypeVar("T")
 
