@@ -28,10 +28,11 @@ from random import Random
 from typing import Any
 
 from scripts.mutation import table
-from scripts.mutation.table import ROOT, Fault, InvalidFault
+from scripts.mutation.table import FRAMEWORK, ROOT, Distribution, Fault, InvalidFault
 from tests.support.arguments import count
 
-_COPIED = ("raftify", "scripts/mutation", "tests", "examples")
+#: The runs and the tests of a distribution need these folders beside its package.
+_COPIED = ("scripts/mutation", "tests", "examples")
 
 
 class NotFound(Exception):
@@ -45,15 +46,17 @@ class Search:
         last_seed: the search for a new seed ends with this one.
     """
 
-    def __init__(self, folder: Path, last_seed: int) -> None:
+    def __init__(self, folder: Path, distributions: Sequence[Distribution], last_seed: int) -> None:
+        self._distributions = distributions
         self._last_seed = last_seed
-        self._recorded = table.recorded_seeds()
+        self._recorded = [run for each in distributions for run in each.recorded_seeds()]
         self._passing: set[tuple[str, object]] = set()
         self._table_lock = threading.Lock()
         self._unmodified = folder / "unmodified"
-        for name in _COPIED:
-            ignore = shutil.ignore_patterns("__pycache__")
-            shutil.copytree(ROOT / name, self._unmodified / name, ignore=ignore)
+        ignore = shutil.ignore_patterns("__pycache__")
+        for each in distributions:
+            for path in (each.package, *(each.folder / name for name in _COPIED)):
+                shutil.copytree(ROOT / path, self._unmodified / path, ignore=ignore)
         shutil.copy(ROOT / "pyproject.toml", self._unmodified)  # the settings of pytest
 
     def finds(self, fault: Fault) -> bool:
@@ -79,7 +82,7 @@ class Search:
 
     def _try_test(self, fault: Fault, folder: Path, test: str) -> str:
         """Return how `test` fails in `folder`, or raise NotFound."""
-        (failure,) = _hunt(folder, "test", [table.locate(test)])
+        (failure,) = self._hunt(folder, "test", [fault.distribution.locate(test)])
         if failure is None:
             raise NotFound(f"{test} passes, or is skipped")
         self._check_cause(fault, failure, "test", failure["test"])
@@ -93,16 +96,17 @@ class Search:
         # The seeds of other faults come before new ones, because they add no time to CI.
         others = [seed for run, seed in self._recorded if run == fault.run]
         seeds = [*dict.fromkeys([fault.seed, *others, *range(1, self._last_seed + 1)])]
-        *passed, failure = _hunt(folder, fault.run, seeds)
+        module = fault.distribution.kinds[fault.run]
+        *passed, failure = self._hunt(folder, module, seeds)
         if failure is None:
             raise NotFound(f"{len(seeds)} seeds of the {fault.run} run pass")
         seed = seeds[len(passed)]
-        self._check_cause(fault, failure, fault.run, seed)
+        self._check_cause(fault, failure, module, seed)
         where = f"{fault.run} seed {seed}"
         if seed != fault.seed:
             where += f" (recorded instead of {fault.seed})"
             with self._table_lock:
-                table.record_seed(fault, seed)
+                fault.record_seed(seed)
         return f"{where}: {failure['kind']}: {failure['what'][:150]}"
 
     def _check_cause(self, fault: Fault, failure: dict[str, Any], run: str, case: object) -> None:
@@ -110,51 +114,53 @@ class Search:
         for line in fault.new_lines(self._unmodified) & failure["code_errors"].keys():
             raise InvalidFault(f"{fault.name}: `{line}` raised {failure['code_errors'][line]}")
         if (run, case) not in self._passing:
-            (without_fault,) = _hunt(self._unmodified, run, [case])
+            (without_fault,) = self._hunt(self._unmodified, run, [case])
             if without_fault is not None:
                 raise InvalidFault(f"{run} {case} fails without a fault: {without_fault}")
             self._passing.add((run, case))
 
+    def _hunt(self, folder: Path, run: str, cases: Sequence[object]) -> list[dict[str, Any] | None]:
+        """Return the results of `hunt` in `folder`. They end with the first failure."""
+        # They must precede the installed packages, which do not contain the fault.
+        paths = os.pathsep.join(str(folder / each.folder) for each in self._distributions)
+        try:
+            output = subprocess.run(
+                [sys.executable, "-m", "scripts.mutation.hunt", run, *map(str, cases)],
+                cwd=folder,
+                env={**os.environ, "PYTHONPATH": paths, "PYTHONDONTWRITEBYTECODE": ""},
+                capture_output=True,
+                check=True,
+            ).stdout
+        except subprocess.CalledProcessError as error:
+            raise InvalidFault(f"the {run} run cannot start:\n{error.stderr.decode()}") from None
+        return [json.loads(line) for line in output.splitlines()]
 
-def _hunt(folder: Path, run: str, cases: Sequence[object]) -> list[dict[str, Any] | None]:
-    """Return the results of `hunt` in `folder`. They end with the first failure."""
-    try:
-        output = subprocess.run(
-            [sys.executable, "-m", "scripts.mutation.hunt", run, *map(str, cases)],
-            cwd=folder,
-            # Must precede the installed package, which does not contain the fault.
-            env={**os.environ, "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": ""},
-            capture_output=True,
-            check=True,
-        ).stdout
-    except subprocess.CalledProcessError as error:
-        raise InvalidFault(f"the {run} run cannot start:\n{error.stderr.decode()}") from None
-    return [json.loads(line) for line in output.splitlines()]
 
-
-def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+def _parse(distributions: Sequence[Distribution]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("words", metavar="WORD", nargs="*", help="only faults with this text in their name or file")
-    add("--part", action="append", choices=table.parts(), help="only the faults of this table")
+    parts = sorted({part for each in distributions for part in each.tables})
+    add("--part", action="append", choices=parts, help="only the faults of this table")
     add("--sample", type=count, help="only this number of randomly chosen faults")
     add("--seeds", type=count, default=1000, help="limit for each fault (default: 1000)")
     add("--jobs", type=count, default=min(2, os.cpu_count() or 1))
-    return parser.parse_args(arguments)
+    return parser.parse_args()
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(distributions: Sequence[Distribution]) -> int:
     """Run the program and return its exit status."""
-    options = _parse(arguments)
+    options = _parse(distributions)
     try:
-        faults = table.chosen(table.load(options.part), options.words)
+        faults = [fault for each in distributions for fault in each.load(options.part)]
+        faults = table.chosen(faults, options.words)
         if options.sample:
             faults = Random().sample(faults, min(options.sample, len(faults)))
         with (
             tempfile.TemporaryDirectory(prefix="raftify-mutants-") as folder,
             ThreadPoolExecutor(options.jobs) as pool,
         ):
-            search = Search(Path(folder), options.seeds)
+            search = Search(Path(folder), distributions, options.seeds)
             found = sum(pool.map(search.finds, faults))
     except InvalidFault as error:
         print(error, file=sys.stderr)
@@ -164,4 +170,4 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main([FRAMEWORK]))

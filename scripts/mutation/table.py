@@ -5,23 +5,27 @@ of the paper or thesis, a rule of raftify, or an issue of a system that had this
 and the `seed` that find it, a `file`, and the texts `old` and `new`. An optional list `also` has
 more edits. CI runs each of these seeds. A new fault begins with `seed = 1`.
 
+An add-on has its own tables, and a `file` is relative to the package of its table. With
+`in_framework = true`, it is a file of the framework whose fault only a test of the add-on finds.
+
 A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin`, `run` and
 `seed`, it has the first words of its `promise`, and a list of `tests`. Each of them must find it.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache
+from functools import cached_property
 from pathlib import Path
+from typing import Any
+
+from tests.robustness.simulation.kinds import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
-_FAULTS = ROOT / "scripts/mutation/faults"
 
 
 class InvalidFault(Exception):
@@ -62,6 +66,7 @@ class Fault:
 
     Args:
         origin: the source of the rule that it breaks, or the first words of the promise.
+        distribution: has its table, and its tests or its run.
         part: the name of its table.
         run: the kind of fault run that must find it, as in `make sim`. Empty if it has `tests`.
         seed: the seed of that run which has found it.
@@ -71,6 +76,7 @@ class Fault:
 
     name: str
     origin: str
+    distribution: Distribution
     part: str
     run: str
     seed: int
@@ -119,69 +125,80 @@ class Fault:
             for path, text in sound.items():
                 _write(folder / path, text)
 
-
-def parts() -> list[str]:
-    """Return the names of the tables."""
-    return sorted(path.stem for path in _FAULTS.glob("*.toml"))
-
-
-def load(names: Sequence[str] | None = None) -> list[Fault]:
-    """Return the faults of the parts with these `names`, or of all parts."""
-    faults = []
-    for part in names or parts():
-        table = tomllib.loads((_FAULTS / f"{part}.toml").read_text())
-        for one in table["fault"]:
-            edits = [
-                Edit(Path(os.path.normpath(f"raftify/{each['file']}")), each["old"], each["new"])
-                for each in (one, *one.get("also", ()))
-            ]
-            fault = Fault(
-                name=one["name"],
-                origin=one["promise" if "tests" in one else "origin"],
-                part=part,
-                run=one.get("run", ""),
-                seed=one["seed"] if "run" in one else 0,
-                edits=tuple(edits),
-                tests=tuple(one.get("tests", ())),
-            )
-            faults.append(fault)
-    return faults
+    def record_seed(self, seed: int) -> None:
+        """Replace the seed of this fault in its table."""
+        path = self.distribution.tables[self.part]
+        position = [each.name for each in self.distribution.load([self.part])].index(self.name)
+        text = path.read_text()
+        old = [*re.finditer(r"(?m)^seed = \d+", text)][position]
+        path.write_text(f"{text[: old.start()]}seed = {seed}{text[old.end() :]}")
 
 
-def recorded_seeds() -> list[tuple[str, int]]:
-    """Return each kind of fault run and seed that a fault names."""
-    return sorted({(fault.run, fault.seed) for fault in load() if fault.run})
+class Distribution:
+    """The framework or an add-on, with its faults and the tests and runs that find them.
 
-
-def record_seed(fault: Fault, seed: int) -> None:
-    """Replace the seed of `fault` in its table."""
-    path = _FAULTS / f"{fault.part}.toml"
-    position = [each.name for each in load([fault.part])].index(fault.name)
-    text = path.read_text()
-    old = [*re.finditer(r"(?m)^seed = \d+", text)][position]
-    path.write_text(f"{text[: old.start()]}seed = {seed}{text[old.end() :]}")
-
-
-def locate(test: str) -> str:
-    """Return pytest's id of the test function with the name `test`.
-
-    Raises:
-        InvalidFault: there is not exactly one such function.
+    Args:
+        package: the folder of its code, from the root. `scripts` and `tests` lie beside it.
+        kinds: the module of each kind of its fault runs.
     """
-    files = _test_files().get(test, [])
-    if len(files) != 1:
-        raise InvalidFault(f"{len(files)} files define {test} instead of one; adjust the name")
-    return f"{files[0]}::{test}"
+
+    def __init__(self, package: str, kinds: Mapping[str, str]) -> None:
+        self.package = Path(package)
+        self.folder = self.package.parent
+        self.kinds = kinds
+        files = (ROOT / self.folder).glob("scripts/mutation/faults/*.toml")
+        #: The file of each part.
+        self.tables = {path.stem: path for path in sorted(files)}
+
+    def load(self, parts: Sequence[str] | None = None) -> list[Fault]:
+        """Return its faults that are in one of `parts`, or all its faults."""
+        return [
+            self._fault(part, item)
+            for part, path in self.tables.items()
+            if not parts or part in parts
+            for item in tomllib.loads(path.read_text())["fault"]
+        ]
+
+    def _fault(self, part: str, item: dict[str, Any]) -> Fault:
+        package = FRAMEWORK.package if item.get("in_framework") else self.package
+        edits = (item, *item.get("also", ()))
+        return Fault(
+            name=item["name"],
+            origin=item["promise" if "tests" in item else "origin"],
+            distribution=self,
+            part=part,
+            run=item.get("run", ""),
+            seed=item["seed"] if "run" in item else 0,
+            edits=tuple(Edit(package / each["file"], each["old"], each["new"]) for each in edits),
+            tests=tuple(item.get("tests", ())),
+        )
+
+    def recorded_seeds(self) -> list[tuple[str, int]]:
+        """Return each kind of fault run and seed that a fault names."""
+        return sorted({(fault.run, fault.seed) for fault in self.load() if fault.run})
+
+    def locate(self, test: str) -> str:
+        """Return pytest's id of the test function with the name `test`.
+
+        Raises:
+            InvalidFault: there is not exactly one such function.
+        """
+        files = self._test_files.get(test, [])
+        if len(files) != 1:
+            raise InvalidFault(f"{len(files)} files define {test} instead of one; adjust the name")
+        return f"{files[0]}::{test}"
+
+    @cached_property
+    def _test_files(self) -> dict[str, list[str]]:
+        """The files that define each test function."""
+        files: dict[str, list[str]] = {}
+        for path in (ROOT / self.folder).glob("tests/**/test_*.py"):
+            for name in re.findall(r"def (test_\w+)\(", path.read_text(encoding="utf-8")):
+                files.setdefault(name, []).append(path.relative_to(ROOT).as_posix())
+        return files
 
 
-@cache
-def _test_files() -> dict[str, list[str]]:
-    """Return the files that define each test function."""
-    files: dict[str, list[str]] = {}
-    for path in ROOT.glob("tests/**/test_*.py"):
-        for name in re.findall(r"def (test_\w+)\(", path.read_text(encoding="utf-8")):
-            files.setdefault(name, []).append(path.relative_to(ROOT).as_posix())
-    return files
+FRAMEWORK = Distribution("raftify", KINDS)
 
 
 def chosen(faults: Sequence[Fault], words: Sequence[str]) -> list[Fault]:

@@ -7,36 +7,52 @@ from __future__ import annotations
 
 import re
 
-from scripts.mutation import table
-from tests.robustness.simulation.kinds import KINDS
+from scripts.mutation.table import FRAMEWORK, ROOT, Distribution
+
+PAGE = "docs/explanation/guarantees.md"
 
 
-def test_each_fault_matches_the_source() -> None:
-    faults = table.load()
+def check_sources(distribution: Distribution) -> None:
+    faults = distribution.load()
     assert len({fault.name for fault in faults}) == len(faults) > 0
-    assert {fault.run for fault in faults if not fault.tests} == KINDS.keys()
+    assert {fault.run for fault in faults if not fault.tests} == distribution.kinds.keys()
     for fault in faults:
-        fault.modified_sources(table.ROOT)
+        fault.modified_sources(ROOT)
 
 
-def promises() -> list[str]:
+def promises(page: str) -> list[str]:
     """Return each promise without its links."""
-    text = (table.ROOT / "docs/explanation/guarantees.md").read_text(encoding="utf-8")
+    text = (ROOT / page).read_text(encoding="utf-8")
     text = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", text)
     tables = re.findall(r"(?m)^\| Promise \|.*\n.*\n((?:\|.*\n)+)", text)
     return [row[2:].partition(" | ")[0] for rows in tables for row in rows.splitlines()]
 
 
-def test_each_promise_has_a_fault() -> None:
-    unused = {fault for fault in table.load() if fault.tests}
-    for promise in promises():
+def check_promises(distribution: Distribution, page: str) -> None:
+    """Each promise of `page` has a fault. An add-on can also break a promise of the framework."""
+    unused = {fault for fault in distribution.load() if fault.tests}
+    for promise in promises(page):
         own = {fault for fault in unused if promise.startswith(fault.origin)}
         assert own, f"add a fault to promises.toml: {promise}"
         unused -= own
+    for promise in promises(PAGE):
+        unused -= {fault for fault in unused if promise.startswith(fault.origin)}
     assert not [fault.name for fault in unused], "the page lacks their promises"
 
 
-def test_the_tests_of_each_fault_exist() -> None:
-    for fault in table.load():
+def check_tests(distribution: Distribution) -> None:
+    for fault in distribution.load():
         for test in fault.tests:
-            table.locate(test)
+            distribution.locate(test)
+
+
+def test_each_fault_matches_the_source() -> None:
+    check_sources(FRAMEWORK)
+
+
+def test_each_promise_has_a_fault() -> None:
+    check_promises(FRAMEWORK, PAGE)
+
+
+def test_the_tests_of_each_fault_exist() -> None:
+    check_tests(FRAMEWORK)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -13,17 +12,12 @@ import pytest
 
 from addons.objects.tests.support.states import Bank, Members, all_records, replicated
 from raftify.cli.main import main
-from raftify.errors import Overloaded, Rejected
+from raftify.errors import Rejected
 from raftify.testing.simulation import SimulatedNode
 from raftify.wire.records import BackupChunk
+from tests.node.test_backups import read
 
 Capture = pytest.CaptureFixture[str]
-
-
-async def read(
-    node: SimulatedNode[Any], backup_id: str = "", *, stale: bool = False
-) -> BackupChunk:
-    return await node.call(lambda _: node.runtime.api.backup(backup_id, timeout=20, stale=stale))
 
 
 @pytest.fixture
@@ -69,16 +63,3 @@ async def test_an_isolated_member_needs_stale(members: Members, restored: Any, r
     with pytest.raises(Rejected, match="--stale"):
         await read(node)
     assert await restored(node, await read(node, stale=True)) == ["a"]
-
-
-@pytest.mark.slow
-@replicated(Bank, tick_interval=1)
-async def test_abandoned_backups_are_limited_and_end(members: Members) -> None:
-    leader, *_ = await members.roles()
-    chunks = [await read(leader) for _ in range(8)]
-    with pytest.raises(Overloaded):
-        await read(leader)
-    await asyncio.sleep(61)
-    with pytest.raises(Rejected, match="repeat it"):
-        await read(leader, chunks[0].backup_id)
-    await read(leader)

@@ -1,9 +1,8 @@
 """Chaos tests: real processes with real faults. Run `make chaos`.
 
 The program starts clusters of three and five nodes. Each node is a process with LMDB and gRPC.
-Clients write and read continuously while one fault follows the other. Then the workers and lock
-holders of a `State` class are killed and frozen. Last, a cluster of each layer gets power cuts and
-flipped bits, which need root and /dev/fuse. See docs/internals/testing.md.
+Clients write and read continuously while one fault follows the other. Last, a cluster
+gets power cuts and flipped bits, which need root and /dev/fuse. See docs/internals/testing.md.
 
 The exit code is 1 if the test has failed, and 2 if this system cannot run it.
 """
@@ -18,11 +17,10 @@ import random
 import shutil
 import sys
 import tempfile
+from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
-from addons.objects.tests.robustness.chaos.leases.faults import LEASE_FAULTS
-from addons.objects.tests.robustness.chaos.leases.runner import LeaseRun
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.chaos.faults import FAULTS
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
@@ -31,7 +29,6 @@ from tests.robustness.chaos.power.faults import POWER_FAULTS
 from tests.robustness.chaos.power.runner import PowerRun
 from tests.robustness.chaos.report import as_json, as_text
 from tests.robustness.chaos.runner import ChaosRun, Findings, select
-from tests.robustness.chaos.stores import LAYERS
 from tests.robustness.chaos.volumes import Directory, best_volume
 from tests.support.arguments import count, natural
 from tests.support.network.interface import Network
@@ -49,26 +46,54 @@ def size(text: str) -> int:
     return number
 
 
-def parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m tests.robustness.chaos", description=__doc__)
-    parser.add_argument(
-        "--cycles", type=count, default=500, help="number of kills; 10 for a short run"
-    )
+say = partial(print, flush=True)
+
+
+class Suite:
+    """The runs of the program. An add-on replaces the store, and the runs before the power cuts."""
+
+    package = "tests.robustness.chaos"
+    description = __doc__
+    #: The name of the files with the report, without a suffix.
+    report = "chaos"
+    #: The arguments of `PowerRun`.
+    store, member = "state-machine", "tests.robustness.chaos.store_member"
+    #: The names of the faults of `run_faults`.
+    faults: Collection[str] = FAULTS
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
+        parser.add_argument(
+            "--cycles", type=count, default=500, help="number of kills; 10 for a short run"
+        )
+
+    async def run_faults(
+        self, arguments: argparse.Namespace, work: Path, *, namespaces: bool
+    ) -> list[Findings]:
+        """Run the test for each cluster size, and stop after the first failure."""
+        results: list[Findings] = []
+        kills = -(-arguments.cycles // len(arguments.sizes))
+        volume = await best_volume(work) if namespaces else Directory
+        for size in arguments.sizes:
+            network: Network = NamespaceNetwork() if namespaces else ProxyNetwork()
+            directory = work / f"{size}-nodes"
+            directory.mkdir()
+            say(f"{size} nodes; {network.kind}; {volume.kind}")
+            run = ChaosRun(size, network, volume, directory, seed=arguments.seed, say=say)
+            results.append(await run.run(kills, arguments.only))
+            if results[-1].wrong:
+                break
+        return results
+
+
+def parse(suite: Suite) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(f"python -m {suite.package}", description=suite.description)
+    suite.add_arguments(parser)
     parser.add_argument("--sizes", type=size, nargs="+", default=[3, 5], help="cluster sizes")
-    parser.add_argument(
-        "--lease-rounds",
-        type=natural,
-        default=1,
-        help="how often each fault of workers and lock holders occurs, with the first size",
-    )
     parser.add_argument(
         "--power-rounds",
         type=natural,
         default=1,
-        help="how often each layer gets each power cut and flipped bits, with the first size",
-    )
-    parser.add_argument(
-        "--layers", choices=LAYERS, nargs="+", default=list(LAYERS), help="for --power-rounds"
+        help="how often each power cut and flipped bits occur, with the first size",
     )
     parser.add_argument("--network", choices=["auto", "namespaces", "proxy"], default="auto")
     parser.add_argument("--only", default="", help="comma-separated parts of fault names")
@@ -77,58 +102,38 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument("--results", type=Path, default=Path("bench-results"))
     arguments = parser.parse_args()
-    names = [*FAULTS, *(POWER_FAULTS if arguments.power_rounds else ())]
-    names += LEASE_FAULTS if arguments.lease_rounds else ()
+    names = [*suite.faults, *(POWER_FAULTS if arguments.power_rounds else ())]
     for part in arguments.only.split(","):
         if not select(names, part):
             parser.error(f"--only: no fault name contains {part!r}; choose from {names}")
-    if not (arguments.power_rounds and select(POWER_FAULTS, arguments.only)):
-        arguments.layers = []
+    if not select(POWER_FAULTS, arguments.only):
+        arguments.power_rounds = 0
     return arguments
 
 
-async def run_all(arguments: argparse.Namespace, work: Path, *, namespaces: bool) -> list[Findings]:
-    """Run the test for each cluster size and each layer, and stop after the first failure."""
-    results: list[Findings] = []
-    kills = -(-arguments.cycles // len(arguments.sizes))
-    volume = await best_volume(work) if namespaces else Directory
-    say = partial(print, flush=True)
-    for size in arguments.sizes if select(FAULTS, arguments.only) else ():
-        network: Network = NamespaceNetwork() if namespaces else ProxyNetwork()
-        directory = work / f"{size}-nodes"
+async def run_all(
+    suite: Suite, arguments: argparse.Namespace, work: Path, *, namespaces: bool
+) -> list[Findings]:
+    """Run the selected faults of the suite. If they find no error, run the power cuts."""
+    results = []
+    if select(suite.faults, arguments.only):
+        results = await suite.run_faults(arguments, work, namespaces=namespaces)
+    if arguments.power_rounds and not any(each.wrong for each in results):
+        size, directory = arguments.sizes[0], work / suite.store
         directory.mkdir()
-        say(f"{size} nodes; {network.kind}; {volume.kind}")
-        run = ChaosRun(size, network, volume, directory, seed=arguments.seed, say=say)
-        results.append(await run.run(kills, arguments.only))
-        if results[-1].wrong:
-            return results
-    size = arguments.sizes[0]
-    if arguments.lease_rounds and select(LEASE_FAULTS, arguments.only):
-        directory = work / "leases"
-        directory.mkdir()
-        say(f"{size} nodes; workers and lock holders")
-        run = LeaseRun(size, directory, seed=arguments.seed, say=say)
-        results.append(await run.run(arguments.lease_rounds, arguments.only))
-        if results[-1].wrong:
-            return results
-    for layer in arguments.layers:
-        directory = work / layer
-        directory.mkdir()
-        say(f"{size} nodes; {layer}; power cuts and flipped bits")
-        run = PowerRun(layer, size, directory, seed=arguments.seed, say=say)
+        say(f"{size} nodes; {suite.store}; power cuts and flipped bits")
+        run = PowerRun(suite.store, suite.member, size, directory, seed=arguments.seed, say=say)
         results.append(await run.run(arguments.power_rounds, arguments.only))
-        if results[-1].wrong:
-            return results
     return results
 
 
-def main() -> int:
-    arguments = parse()
+def main(suite: Suite) -> int:
+    arguments = parse(suite)
     if _RESTARTED not in os.environ:
         # gRPC reads this variable when it is loaded, which has already happened. With fork support,
         # it logs an error for each child process, and sometimes kills the process at its start.
         os.environ.update({_RESTARTED: "1", "GRPC_ENABLE_FORK_SUPPORT": "0"})
-        os.execv(sys.executable, [sys.executable, "-m", "tests.robustness.chaos", *sys.argv[1:]])
+        os.execv(sys.executable, [sys.executable, "-m", suite.package, *sys.argv[1:]])
     namespaces = False
     if arguments.network != "proxy":
         reason = enter()
@@ -137,7 +142,7 @@ def main() -> int:
             print(f"no network namespaces: {reason}", flush=True)  # noqa: T201 - a program
             if arguments.network == "namespaces":
                 return 2
-    if arguments.layers:
+    if arguments.power_rounds:
         reason = missing_requirement() if namespaces else "they need network and mount namespaces"
         if reason:
             print(f"cannot test power cuts: {reason}. --power-rounds 0 omits them")  # noqa: T201 - a program
@@ -150,10 +155,10 @@ def main() -> int:
     work = Path(tempfile.mkdtemp(prefix="chaos-", dir=results))
     print(f"seed {arguments.seed}; working directory {work}", flush=True)  # noqa: T201 - a program
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        findings = runner.run(run_all(arguments, work, namespaces=namespaces))
+        findings = runner.run(run_all(suite, arguments, work, namespaces=namespaces))
     text = as_text(findings)
-    (results / "chaos.txt").write_text(text + "\n")
-    (results / "chaos.json").write_text(json.dumps(as_json(findings), indent=1) + "\n")
+    (results / f"{suite.report}.txt").write_text(text + "\n")
+    (results / f"{suite.report}.json").write_text(json.dumps(as_json(findings), indent=1) + "\n")
     print(f"\n{text}")  # noqa: T201 - a program
     if any(f.wrong for f in findings):
         print(f"the logs of the nodes are in {work}")  # noqa: T201 - a program
@@ -163,4 +168,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(Suite()))

@@ -86,7 +86,7 @@ _KINDS = (
 def _fault_table(findings: Findings) -> list[str]:
     lines = [
         (
-            f"{findings.size} nodes; {findings.layer}; {findings.network}; {findings.volume}; "
+            f"{findings.size} nodes; {findings.store}; {findings.network}; {findings.volume}; "
             f"{findings.seconds / 60:.1f} minutes"
         ),
         "",

@@ -58,7 +58,7 @@ class Findings:
     size: int
     network: str
     volume: str
-    layer: str = "state-machine"
+    store: str = "state-machine"
     seconds: float = 0.0
     incidents: list[Incident] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)

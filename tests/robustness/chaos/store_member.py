@@ -1,4 +1,4 @@
-"""The process of one member of any layer. It is controlled by commands on its standard input.
+"""The process of one member of any store. It is controlled by commands on its standard input.
 
 It has the commands of `chaos/node.py` that the power faults use, and the same exit codes. Unlike
 that program, it starts as the programs of users do: with the same call in every situation.
@@ -14,7 +14,7 @@ import hashlib
 import json
 import logging
 import sys
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable
 from typing import Any, TypeVar
 
 from examples.support.children import Handler, serve_commands
@@ -22,7 +22,7 @@ from raftify import new_event_loop
 from raftify.errors import DeadlineExceeded
 from tests.robustness.chaos.exit_codes import exit_code
 from tests.robustness.chaos.node import make_config
-from tests.robustness.chaos.stores import LAYERS, Layer, OpenLayer, Request
+from tests.robustness.chaos.stores import OpenStore, Request, Store, open_state_machine
 
 T = TypeVar("T")
 
@@ -30,9 +30,9 @@ T = TypeVar("T")
 class Commands:
     """The commands that the parent process can send."""
 
-    def __init__(self, layer: Layer) -> None:
-        self._layer = layer
-        self._raft = layer.raft
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._raft = store.raft
         self._was_ready = False
 
     def table(self) -> dict[str, Handler]:
@@ -51,14 +51,14 @@ class Commands:
         return self._raft.inspect().as_dict()
 
     async def get(self, key: str, timeout: float) -> str | None:
-        return await _within(timeout, self._layer.get(key))
+        return await _within(timeout, self._store.get(key))
 
     async def propose(self, entry: str, timeout: float) -> str:
-        return json.dumps(await _within(timeout, self._layer.write(Request(*json.loads(entry)))))
+        return json.dumps(await _within(timeout, self._store.write(Request(*json.loads(entry)))))
 
     async def dump(self) -> dict[str, Any]:
         """Return a digest of the state, and how often each write was applied."""
-        data, counts = await self._layer.dump()
+        data, counts = await self._store.dump()
         sorted_counts = sorted(counts.items())
         times: dict[str, bytearray] = {}
         for (client, number), count in sorted_counts:
@@ -92,19 +92,18 @@ async def _within(timeout: float, call: Awaitable[T]) -> T:
         raise DeadlineExceeded(f"no result within {timeout:g} s") from None
 
 
-async def run(open_layer: OpenLayer, arguments: argparse.Namespace) -> None:
-    async with open_layer(
+async def run(open_store: OpenStore, arguments: argparse.Namespace) -> None:
+    async with open_store(
         address=arguments.address,
         cluster=arguments.cluster,
         data_dir=arguments.data_dir,
         config=make_config(json.loads(arguments.settings)),
-    ) as layer:
-        await serve_commands(Commands(layer).table())
+    ) as store:
+        await serve_commands(Commands(store).table())
 
 
-def main(layers: Mapping[str, OpenLayer] = LAYERS) -> int:
+def main(open_store: OpenStore) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--layer", choices=layers, required=True)
     parser.add_argument("--address", required=True)
     parser.add_argument("--cluster", nargs="+", required=True)
     parser.add_argument("--data-dir", required=True)
@@ -115,7 +114,7 @@ def main(layers: Mapping[str, OpenLayer] = LAYERS) -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            runner.run(run(layers[arguments.layer], arguments))
+            runner.run(run(open_store, arguments))
         except Exception as error:
             logging.getLogger("node").exception("the node failed")
             return exit_code(error)
@@ -123,4 +122,4 @@ def main(layers: Mapping[str, OpenLayer] = LAYERS) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(open_state_machine))

@@ -2,47 +2,63 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
 from random import Random
 
-#: By the name of its function: the module of a target, and a pattern for the modules whose
-#: branches guide the fuzzer. Instrumented code is slow, and others would hide the progress.
-TARGETS = {
-    "session_entries": ("sessions", r"raft\.sessions"),
-    "session_table": ("sessions", r"raft\.sessions"),
-    "locks": ("locks", r"objects\.(leader\.calls\.fences|state\.bases\.locks)"),
-    "executor": (
-        "objects",
-        r"objects\.(leader\.(executor|sessions)|jobs|state|store|values)",
-    ),
-    "machines": ("examples", r"^examples\.(?!support)"),
-    "values": ("objects", r"objects\.values"),
-    "json_calls": ("json_calls", r"json_calls|json_rpc|values\.json|cli\.objects\.call"),
-    "json_values": ("objects", r"objects\.values\.(json_calls|display|forms)"),
-    "service": (
-        "cluster",
-        r"objects\.(api\.member|jobs|store|watch|leader\.(pipeline|shapes|calls))",
-    ),
-    "administration": ("cluster", r"\.membership\.|raft\.peers|node\.service|loop\.(conf|prop)"),
-    "answers": ("cluster", r"raft\.client|node\.start|raft\.peers|remote_node"),
-    "protobuf": ("wire", r"raft\.wire|confchange_codec|raft\.peers"),
-    "metadata": ("wire", r"protocol\.handshake|raft\.peers"),
-    "core": ("wire", r"raftify\.core"),
-    "results": ("responses", r"objects\.(watch|values\.(keys|json))|\.entries"),
-    "command_line": ("responses", r"cli\.|wire\.report|cluster_status|values\.(keys|json)"),
-    "snapshots": ("files", r"store\.(snapshot|replica)|raft\.sessions|backup_file|_receiver"),
-    "export": (
-        "export",
-        r"cli\.export|objects\.(api\.backup|upgrades|shapes|values\.(display|keys))",
-    ),
-    "certificates": ("files", r"connection\.authority|config\.secret"),
-}
+
+@dataclass(frozen=True)
+class Targets:
+    """The targets of one distribution.
+
+    Attributes:
+        package: contains the modules of the targets, and the program that runs them.
+        instrumented: the top-level packages that the patterns select from.
+        by_name: by the name of its function, the module of a target and a pattern for the modules
+            whose branches guide the fuzzer. Instrumented code is slow, and other modules would hide
+            the progress.
+    """
+
+    package: str
+    instrumented: tuple[str, ...]
+    by_name: Mapping[str, tuple[str, str]]
+
+    def load(self, name: str) -> Callable[[Random], None]:
+        """Import a target. The fuzzer can instrument only modules that are not imported yet."""
+        module = import_module(f"{self.package}.{self.by_name[name][0]}")
+        target: Callable[[Random], None] = getattr(module, name)
+        return target
+
+    def modules(self) -> list[str]:
+        """Return the names of all modules of `instrumented`, without importing one."""
+        names = []
+        for package in self.instrumented:
+            spec = find_spec(package)
+            assert spec is not None
+            for folder in map(Path, spec.submodule_search_locations or ()):
+                for file in folder.rglob("*.py"):
+                    parts = file.relative_to(folder.parent).with_suffix("").parts
+                    names.append(".".join(parts).removesuffix(".__init__"))
+        return names
 
 
-def load(name: str) -> Callable[[Random], None]:
-    """Import a target. The fuzzer can instrument only modules that are not imported yet."""
-    target: Callable[[Random], None] = getattr(
-        import_module(f"{__package__}.{TARGETS[name][0]}"), name
-    )
-    return target
+TARGETS = Targets(
+    package="tests.robustness.fuzz",
+    instrumented=("raftify", "examples"),
+    by_name={
+        "session_entries": ("sessions", r"raftify\.sessions"),
+        "session_table": ("sessions", r"raftify\.sessions"),
+        "machines": ("examples", r"^examples\.(?!support)"),
+        "administration": ("cluster", r"raftify\.(cluster|peers)|_handlers|loop\.(conf|prop)"),
+        "answers": ("cluster", r"raftify\.(client|cluster|peers)|remote_node"),
+        "protobuf": ("wire", r"raftify\.(wire|peers)|confchange_codec"),
+        "metadata": ("wire", r"protocol\.handshake|raftify\.peers"),
+        "core": ("wire", r"raftify\.core"),
+        "command_line": ("responses", r"cli\.|wire\.report|cluster_status"),
+        "snapshots": ("files", r"raftify\.sessions|backup_file|_receiver"),
+        "certificates": ("files", r"connection\.authority|config\.secret"),
+    },
+)

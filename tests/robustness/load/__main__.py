@@ -1,18 +1,17 @@
 """A long load test with real processes: `python -m tests.robustness.load --minutes 40`.
 
-Each layer has a cluster of three members and a client process, and both run at the same time.
-A client writes and reads at a fixed rate. The `State` class also has timers and watches (see
-`tests/robustness/load/workloads.py`). The members create snapshots and compact their logs every few
-seconds. In the last sixth of the time, one member after the other is killed or stopped, and
-restarted. Every few seconds, the program records memory, disk usage, descriptors, threads and tasks
-of the client and of each member with its child processes.
+It has a cluster of three members and a client process. The client writes and reads at a fixed rate.
+The members create snapshots and compact their logs every few seconds. In the last sixth of the
+time, one member after the other is killed or stopped, and restarted. Every few seconds, the program
+records memory, disk usage, descriptors, threads and tasks of the client and of each member with its
+child processes.
 
-It writes load-LAYER.csv and .txt to bench-results. It exits with code 1 if
+It writes load-WORKLOAD.csv and .txt to bench-results. It exits with code 1 if
 
 - a resource leak was detected (see `tests/robustness/load/growth.py`),
 - a read returned a wrong value (see `tests/robustness/load/register_checker.py`),
 - an acknowledged write is missing at the end, or its key cannot be read,
-- a watch missed or repeated a change, or the timers did not run once each,
+- a further check of the workload failed,
 - a member created too few snapshots,
 - the states of the nodes differ,
 - a node exited unexpectedly or with a wrong code, or
@@ -29,11 +28,10 @@ import json
 import os
 import random
 import signal
-import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -44,7 +42,7 @@ from tests.robustness import process_metrics
 from tests.robustness.load.growth import MIN_SAMPLES, Finding, judge, judge_restarts
 from tests.robustness.load.samples import SampleFile
 from tests.robustness.load.traffic import Traffic
-from tests.robustness.load.workloads import WORKLOADS, Workload
+from tests.robustness.load.workloads import Machine, Workload
 from tests.robustness.process_metrics import Sample
 from tests.support.arguments import count, positive
 
@@ -190,7 +188,7 @@ async def run_phases(test: LoadTest, arguments: argparse.Namespace) -> str:
         while loop.time() - start < end:
             await asyncio.sleep(every * random.uniform(0.5, 1.5))
             await test.sample(loop.time() - start, phase)
-            print_progress(test, arguments.layer, loop.time() - start, phase)
+            print_progress(test, loop.time() - start, phase)
 
     await sample_until(total * _STEADY_FRACTION, "steady")
     assert test.traffic is not None
@@ -208,23 +206,23 @@ async def run_phases(test: LoadTest, arguments: argparse.Namespace) -> str:
     return name
 
 
-def print_progress(test: LoadTest, layer: str, seconds: float, phase: str) -> None:
+def print_progress(test: LoadTest, seconds: float, phase: str) -> None:
     assert test.traffic is not None
     latest = {s.who: f"{s.memory_kib / 1024:.0f}" for s in test.samples.latest.values()}
     last = test.samples.latest["client"]
     print(  # noqa: T201 - it is a program
-        f"{layer:12} {seconds:6.0f} s {phase:8} writes {last.writes:,} p50 {last.p50_ms:.1f} ms "
+        f"{test.workload.name:12} {seconds:6.0f} s {phase:8} writes {last.writes:,} "
+        f"p50 {last.p50_ms:.1f} ms "
         f"p99 {last.p99_ms:.1f} ms MiB {latest} errors {dict(test.traffic.errors)}",
         flush=True,
     )
 
 
-async def run(arguments: argparse.Namespace, work: Path) -> list[str]:
+async def run(workload: Workload, arguments: argparse.Namespace, work: Path) -> list[str]:
     """Run the test and return all errors."""
     arguments.results.mkdir(parents=True, exist_ok=True)
     async with Children() as children:
-        with SampleFile(arguments.results / f"load-{arguments.layer}.csv") as samples:
-            workload = WORKLOADS[arguments.layer]()
+        with SampleFile(arguments.results / f"load-{workload.name}.csv") as samples:
             test = LoadTest(work, children, samples, workload, {**SETTINGS, "tick_interval": 0.1})
             await test.start_cluster()
             async with workload:
@@ -258,7 +256,7 @@ def report(
     samples = test.samples.read()
     traffic = test.traffic
     title = (
-        f"{arguments.layer}: {arguments.minutes:g} minutes, {traffic.done['write']:,} writes, "
+        f"{test.workload.name}: {arguments.minutes:g} minutes, {traffic.done['write']:,} writes, "
         f"{traffic.done['read']:,} reads, {features and features + ', '}{test.restarts} restarts"
     )
     steady, after = judge(samples), judge_restarts(samples, last)
@@ -274,7 +272,7 @@ def report(
     lines += ["", f"failed operations: {dict(traffic.errors) or 'none'}", ""]
     lines += [f"FAILED {title}", *errors] if errors else [f"OK {title}"]
     text = "\n".join(lines)
-    (results / f"load-{arguments.layer}.txt").write_text(text + "\n")
+    (results / f"load-{test.workload.name}.txt").write_text(text + "\n")
     print(text)  # noqa: T201 - it is a program
     return errors
 
@@ -316,36 +314,26 @@ def client_errors(traffic: Traffic, steady_errors: dict[str, int], differ: str) 
     return [*errors, differ] if differ else errors
 
 
-def run_layers() -> int:
-    """Run each layer in a process, so that each client is measured separately."""
-    command = [sys.executable, "-m", __package__, *sys.argv[1:], "--layer"]
-    with ExitStack() as stack:
-        layers = [stack.enter_context(subprocess.Popen([*command, name])) for name in WORKLOADS]
-    return int(any(layer.returncode for layer in layers))
-
-
-def main() -> int:
+def main(workload: Workload, package: str) -> int:
+    """Run the test, and return the exit status. `package` is the name of the program."""
     parser = argparse.ArgumentParser(
-        prog="python -m tests.robustness.load",
+        prog=f"python -m {package}",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--minutes", type=positive, default=40.0)
-    parser.add_argument("--layer", choices=WORKLOADS, help="by default, both layers")
     parser.add_argument("--writes", type=count, default=40, help="per second")
     parser.add_argument("--reads", type=count, default=8, help="per second")
     parser.add_argument("--results", type=Path, default=Path("bench-results"))
     arguments = parser.parse_args()
-    if arguments.layer is None:
-        return run_layers()
     arguments.results.mkdir(parents=True, exist_ok=True)
     # Not in the system's temporary directory, which may be an in-memory file system.
     with (
         tempfile.TemporaryDirectory(prefix="load-", dir=arguments.results) as work,
         asyncio.Runner(loop_factory=new_event_loop) as runner,
     ):
-        return 1 if runner.run(run(arguments, Path(work))) else 0
+        return 1 if runner.run(run(workload, arguments, Path(work))) else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(Machine(), __package__))

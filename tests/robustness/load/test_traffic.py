@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
 from typing import cast
-
-import pytest
 
 from examples.support.children import Child, ChildFailed
 from tests.robustness.load.__main__ import client_errors
 from tests.robustness.load.traffic import Traffic
-from tests.robustness.load.workloads import Machine, WatchChecker
+from tests.robustness.load.workloads import Machine
 
 
 class FakeNode:
@@ -66,25 +63,3 @@ async def test_unreadable_key_is_an_error() -> None:
     traffic = traffic_on({"a": "1", "b": "1"}, {"b": 1 << 30})
     await traffic.read_all(timeout=0.3)
     assert client_errors(traffic, {}, "") == ["1 keys could not be read at the end: ['b']"]
-
-
-@pytest.mark.parametrize(
-    ("delivered", "errors"),
-    [
-        ("ab", []),
-        ("a", ["the watch missed an acknowledged value (1 times)"]),
-        ("abb", ["the watch delivered a repeated or unknown value (1 times)"]),
-    ],
-)
-async def test_a_watch_must_deliver_each_value_once(delivered: str, errors: list[str]) -> None:
-    async def watch() -> AsyncIterator[str]:
-        for value in delivered:
-            yield value
-        raise asyncio.CancelledError
-
-    checker = WatchChecker()
-    for value in "ab":
-        await checker.write(value, asyncio.sleep(0))
-    with pytest.raises(asyncio.CancelledError):
-        await checker.follow(watch())
-    assert checker.errors() == errors

@@ -12,12 +12,10 @@ KINDS = {
     "focused": "tests.robustness.simulation.focused.run",
     "core": "tests.robustness.simulation.core.core_run",
     "start": "tests.cluster.lifecycle_run",
-    "objects": "addons.objects.tests.robustness.simulation.cluster_run",
-    "releases": "addons.objects.tests.robustness.simulation.release_run",
 }
 
 
-def load_run(kind: str) -> RunSeed:
-    """Return the function that runs one seed of `kind`."""
-    run_seed: RunSeed = import_module(KINDS[kind]).run_seed
+def load_run(module: str) -> RunSeed:
+    """Return the function that runs one seed of a kind, by its module."""
+    run_seed: RunSeed = import_module(module).run_seed
     return run_seed

@@ -1,4 +1,4 @@
-"""A cluster of one layer whose machines can lose power. `disks.py` serves their disks."""
+"""A cluster whose machines can lose power. `disks.py` serves their disks."""
 
 from __future__ import annotations
 
@@ -77,9 +77,9 @@ class PowerVolume(Directory):
 
 @dataclass(kw_only=True)
 class PowerCluster(Cluster):
-    """The machines of a cluster of `layer`. `events` counts what the faults have done."""
+    """Machines that run the module `member`. `events` counts what the faults have done."""
 
-    layer: str
+    member: str
     disks: Child
     random: Random
     events: Counter[str] = field(default_factory=Counter)
@@ -119,8 +119,7 @@ class PowerCluster(Cluster):
 
     async def _spawn(self, machine: Machine, settings: dict[str, Any]) -> Child:
         child = await self.children.spawn(
-            "tests.robustness.chaos.store_member",
-            "--layer", self.layer,
+            self.member,
             "--address", machine.address,
             "--cluster", *(m.address for m in self.machines.values()),
             "--data-dir", str(machine.log_dir),

@@ -1,4 +1,4 @@
-"""Runs the power cuts and the flipped bits on a cluster of one layer."""
+"""Runs the power cuts and the flipped bits on a cluster."""
 
 from __future__ import annotations
 
@@ -25,14 +25,26 @@ class PowerRun(ChaosRun):
 
     It checks all data of all members after each fault. At the end of the run, a later fault could
     have replaced the wrong data of one member.
+
+    Args:
+        store: the name of the store in the report.
+        member: the module of a member's process.
     """
 
     def __init__(
-        self, layer: str, size: int, directory: Path, *, seed: int, say: Callable[[str], None]
+        self,
+        store: str,
+        member: str,
+        size: int,
+        directory: Path,
+        *,
+        seed: int,
+        say: Callable[[str], None],
     ) -> None:
         super().__init__(size, NamespaceNetwork(), PowerVolume, directory, seed=seed, say=say)
-        self.findings.layer = layer
-        self._random.seed(f"{seed}-{size}-{layer}")
+        self.findings.store = store
+        self._member = member
+        self._random.seed(f"{seed}-{size}-{store}")
 
     def _plan(self, cycles: int, only: str) -> list[str]:
         """Each fault occurs `cycles` times."""
@@ -51,7 +63,7 @@ class PowerRun(ChaosRun):
             partial(PowerVolume, disks=disks),
             self._directory,
             children,
-            layer=self.findings.layer,
+            member=self._member,
             disks=disks,
             random=self._random,
             events=self.findings.events,
@@ -59,7 +71,7 @@ class PowerRun(ChaosRun):
 
     async def _run_on(self, cluster: Cluster, names: Sequence[str]) -> None:
         await cluster.form(self.findings.size)
-        # A `State` class accepts no plain entries, so all clients write through their member.
+        # A store need not accept plain entries, so all clients write through their member.
         await self._run_faults(cluster, Workload(cluster, None, self._random), names)
 
     async def _inject(self, context: RunContext, name: str) -> None:
