@@ -130,7 +130,7 @@ spec:
           # No CPU limit: a throttled leader causes elections.
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # The need depends on the class and its clients; see docs/reference/limits.md.
+            # The need depends on the state and the clients; see docs/reference/limits.md.
             limits: {memory: 4Gi}
           securityContext:
             allowPrivilegeEscalation: false

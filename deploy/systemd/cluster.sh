@@ -15,6 +15,6 @@ DATA=/var/lib/raftify/data
 AS_NODE='runuser -u raftify -- env -C /'
 CLI="$AS_NODE /opt/raftify/bin/raftify-cli"
 PIP='umask 022 && /opt/raftify/bin/python -m pip install -q'
-EXTRAS='\[fast,http,prometheus,pydantic\]'
+EXTRAS='\[fast,http,prometheus\]'
 # The steps name their addresses. Only the commands that you type yourself use RAFTIFY_ADDRESS.
 export RAFTIFY_ADDRESS=$CLUSTER RAFTIFY_SECRET_FILE=$PWD/secret

@@ -1,4 +1,4 @@
-# Tries the image's class on a copy of the cluster's data. See docs/operations/containers.md.
+# Tries the image's class on a copy of the cluster's data. See addons/objects/docs/operations.md.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,4 +1,4 @@
-# Two workers of the image's class. See docs/operations/containers.md.
+# Two workers of the image's class. See addons/objects/docs/operations.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
