@@ -65,8 +65,10 @@ fix: $(VENV)/.lint ## fix what the linter can fix, and format the code
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
-docs: $(VENV)/.docs ## build the manual into build/site, and check its links
-	@$(RUN) scripts.docs_site
+# The manual imports the modules that it describes, so with the add-on it needs that environment.
+DOCS_VENV = $(if $(wildcard addons/objects),.venv-objects,$(VENV))
+docs: $(DOCS_VENV)/.docs ## build the manual into build/site, and check its links
+	@$(DOCS_VENV)/bin/python -m scripts.docs_site
 
 protos: ## write the gRPC stubs; it needs Python 3.11 or 3.12
 	PYTHON="$(PYTHON)" scripts/protos.sh

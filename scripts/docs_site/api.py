@@ -7,11 +7,6 @@ from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
-from raftify import errors
-
-#: These modules are too large for one page. Each of their names has its own.
-_LARGE = {"raftify", "raftify.blocking"}
-
 
 class Reference:
     """Writes pages with autodoc directives to `directory`."""
@@ -20,11 +15,14 @@ class Reference:
         self._directory = directory
         #: An object that several modules export is described in the first one.
         self._homes: dict[tuple[str, int], str] = {}
-        self.modules: list[Path] = []
 
     def add(self, name: str) -> Path:
         """Write the pages of the module `name`, and return its first page."""
         module = import_module(name)
+        package = name.partition(".")[0]
+        errors = import_module(f"{package}.errors")
+        # These modules are too large for one page. Each of their names has its own.
+        is_large = name in (package, f"{package}.blocking")
         summary = details = ""
         for member in _public_names(module):
             value = getattr(module, member)
@@ -33,7 +31,7 @@ class Reference:
                 errors.__name__ if is_error else self._homes.setdefault((member, id(value)), name)
             )
             summary += f"   ~{home}.{member}\n"
-            if home == name and name in _LARGE:
+            if home == name and is_large:
                 # `Context` and `context` are the same file name on some systems.
                 page = f"{name}.{member}" + ("-function" if member.islower() else "")
                 self._write(page, f"{name}.{member}", _directive(module, member))
@@ -41,8 +39,7 @@ class Reference:
                 details += _directive(module, member)
         text = f".. automodule:: {name}\n\n.. currentmodule:: None\n\n"
         text += f".. autosummary::\n   :signatures: none\n\n{summary}{details}"
-        self.modules.append(self._write(name, name, text))
-        return self.modules[-1]
+        return self._write(name, name, text)
 
     def _write(self, page: str, title: str, text: str) -> Path:
         self._directory.mkdir(exist_ok=True)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 import inspect
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import MISSING, Field, fields
 from enum import Enum
 from pathlib import Path
@@ -21,9 +21,10 @@ import yaml
 from raftify import Config, RaftConfig, TlsConfig
 from raftify.cli.main import make_parser
 from raftify.cli.options import EPILOG, add_connection
+from raftify.monitoring.addon import load_addon
 from raftify.monitoring.prometheus import METRICS
 
-_ALERTS = Path(__file__).resolve().parents[2] / "deploy/monitoring/alerts.yml"
+_ROOT = Path(__file__).resolve().parents[2]
 _MARKER = re.compile(r"(?m)^<!-- generated: (.+) -->$")
 #: The names and the text of an item below "Attributes:" in a docstring.
 _ATTRIBUTE = re.compile(r"(?m)^    (\w[\w, ]*): (.*(?:\n {8}.*)*)")
@@ -32,7 +33,7 @@ _OPTION = re.compile(r"`[^`]*`|(--\w[\w-]*)")
 
 
 def insert_lists(page: str) -> str:
-    """Replace the markers in the text of a page of docs/reference."""
+    """Replace the markers in the text of a page."""
     return _MARKER.sub(lambda marker: "\n\n".join(_LISTS[marker[1]]()), page)
 
 
@@ -134,12 +135,13 @@ def _default(field: Field[object]) -> str:
     return f' = "{value}"'
 
 
-def _metrics() -> Iterator[str]:
-    yield _table("Metric", {f"raftify_{name}": text for name, text in METRICS.items()})
+def _metrics(metrics: Mapping[str, str]) -> Iterator[str]:
+    yield _table("Metric", {f"raftify_{name}": text for name, text in metrics.items()})
 
 
-def _alerts() -> Iterator[str]:
-    for group in yaml.safe_load(_ALERTS.read_text(encoding="utf-8"))["groups"]:
+def _alerts(project: Path) -> Iterator[str]:
+    rules = (project / "deploy/monitoring/alerts.yml").read_text(encoding="utf-8")
+    for group in yaml.safe_load(rules)["groups"]:
         for rule in group["rules"]:
             term = f"`{rule['alert']}` ({rule['labels']['severity']}, after {rule['for']})"
             yield _definition(term, "{summary}. {description}".format(**rule["annotations"]))
@@ -151,6 +153,8 @@ _LISTS: dict[str, Callable[[], Iterator[str]]] = {
     "Config": lambda: _settings(Config),
     "RaftConfig": lambda: _settings(RaftConfig),
     "TlsConfig": lambda: _settings(TlsConfig),
-    "metrics": _metrics,
-    "alerts": _alerts,
+    "metrics": lambda: _metrics(METRICS),
+    "alerts": lambda: _alerts(_ROOT),
+    "metrics of the add-on": lambda: _metrics(load_addon().metrics),
+    "alerts of the add-on": lambda: _alerts(_ROOT / "addons/objects"),
 }

@@ -1,10 +1,12 @@
 """Converts the Markdown of the repository to the input of Sphinx.
 
-- The headings and links of docs/README.md are the navigation. Another README.md below docs/ adds
+- A manual is docs/, or the same folder of an add-on. The site has all manuals.
+- The headings and links of docs/README.md are the navigation. Another README.md of a manual adds
   the pages of its directory.
-- A linked file or directory outside docs/ becomes a page below repository/.
-- A module that docs/reference/api.md links to becomes a part of the API reference.
-- The pages of docs/reference get the lists of `generated.py`.
+- A linked file or directory outside the manuals becomes a page below repository/.
+- A module that a page of the API reference links to becomes a part of that reference.
+- The pages get the lists of `generated.py`.
+- In a copy without addons/, the site lacks the part on the add-on, and links to it become text.
 """
 
 from __future__ import annotations
@@ -25,6 +27,10 @@ _LINK = re.compile(r"(?ms:^ *```.*?^ *```)|`[^`\n]*`|\]\((?!\w+:)([^)#\s]+)")
 #: The files on the page of a directory. A checkout can also contain data and private keys.
 _LISTED = re.compile(r"(\.(json|md|proto|py|service|sh|toml|ya?ml)|Containerfile)$")
 _IMAGES = {".gif", ".jpg", ".png", ".svg"}
+#: The pages that list the public modules, relative to their manual.
+_API_PAGES = ("reference/api.md", "reference.md")
+_ADDON_PART = re.compile(r"(?s)\n## Add-on\n.*")
+_ADDON_LINK = re.compile(r"\[([^]]*)\]\((?:\.\./)*addons/[^)]*\)")
 
 
 class Pages:
@@ -32,7 +38,15 @@ class Pages:
 
     def __init__(self, root: Path, output: Path) -> None:
         self._root, self._docs, self._output = root, root / "docs", output
-        self._sources = sorted(self._docs.rglob("*.md"))
+        addons = {docs: output / docs.parent.name for docs in sorted(root.glob("addons/*/docs"))}
+        self._has_addon = bool(addons)
+        #: The folder in the site for each manual.
+        self._manuals = {self._docs: output} | addons
+        self._sources = [page for docs in self._manuals for page in sorted(docs.rglob("*.md"))]
+        #: The pages of the modules that each page of the API reference links to.
+        self._modules: dict[Path, list[Path]] = {
+            docs / name: [] for docs in self._manuals for name in _API_PAGES
+        }
         self._listed = {self._docs / "README.md"}
         self._reference = Reference(output / "api")
         self._problems: list[str] = []
@@ -48,13 +62,16 @@ class Pages:
             else:
                 target.write_text(self._convert(source), encoding="utf-8")
         return self._problems + [
-            f"{page.relative_to(self._root)}: not in the navigation; link to it in docs/README.md"
+            f"{page.relative_to(self._root)}: not in the navigation; link to it in a README.md"
             for page in sorted(pages - self._listed)
         ]
 
+    def _manual_of(self, source: Path) -> Path | None:
+        return next((docs for docs in self._manuals if source.is_relative_to(docs)), None)
+
     def _target(self, source: Path) -> Path:
-        if source.is_relative_to(self._docs):
-            path = self._output / source.relative_to(self._docs)
+        if manual := self._manual_of(source):
+            path = self._manuals[manual] / source.relative_to(manual)
         else:
             path = self._output / "repository" / source.relative_to(self._root)
         if source.is_dir():
@@ -73,10 +90,12 @@ class Pages:
         if source.suffix != ".md":
             lexer = find_lexer_class_for_filename(source.name)
             return f"{title}``````{lexer.aliases[0] if lexer else 'text'}\n{text}\n``````\n"
-        if not source.is_relative_to(self._docs):
+        if not self._has_addon:
+            text = _ADDON_LINK.sub(r"\1", _ADDON_PART.sub("", text))
+        manual = self._manual_of(source)
+        if manual is None:
             return "---\norphan: true\n---\n" + self._relink(source, text)
-        if source.parent == self._docs / "reference":
-            text = insert_lists(text)
+        text = insert_lists(text)
         return self._relink(source, text) + self._navigation(source, text)
 
     def _relink(self, source: Path, text: str) -> str:
@@ -88,9 +107,9 @@ class Pages:
         if not (path.exists() and path.is_relative_to(self._root)):
             self._problems.append(f"{source.relative_to(self._root)}: broken link to {link}")
             return link
-        if source == self._docs / "reference/api.md" and path.suffix == ".py":
-            parts = path.relative_to(self._root).with_suffix("").parts
-            target = self._reference.add(".".join(parts).removesuffix(".__init__"))
+        if source in self._modules and path.suffix == ".py":
+            target = self._reference.add(_module_name(path))
+            self._modules[source].append(target)
         else:
             target = self._target(path)
             if path not in self._sources:
@@ -98,8 +117,8 @@ class Pages:
         return os.path.relpath(target, self._target(source).parent)
 
     def _navigation(self, source: Path, text: str) -> str:
-        if source == self._docs / "reference/api.md":
-            return self._toctree("", self._reference.modules)
+        if source in self._modules:
+            return self._toctree("", self._modules[source])
         if source == self._docs / "README.md":
             sections = re.findall(r"(?ms)^## (.*?)$(.*?)(?=^## |\Z)", text)
             return "".join(self._section(source, name, body, self._root) for name, body in sections)
@@ -124,3 +143,8 @@ class Pages:
 def _resolve(source: Path, link: str) -> Path:
     path = ((source if source.is_dir() else source.parent) / link).resolve()
     return path / "README.md" if (path / "README.md").exists() else path
+
+
+def _module_name(path: Path) -> str:
+    packages = [folder.name for folder in path.parents if (folder / "__init__.py").exists()]
+    return ".".join([*reversed(packages), path.stem]).removesuffix(".__init__")
