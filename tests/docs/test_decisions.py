@@ -2,19 +2,11 @@
 
 from __future__ import annotations
 
-import re
-
+from tests.docs.quotations import check_citations, cited_numbers
 from tests.support.pages import DOCS
 
 ROOT = DOCS.parent
 FOLDERS = ("benchmarks", "deploy", "docs", "examples", "protos", "raftify", "scripts", "tests")
-SUFFIXES = {".md", ".proto", ".py", ".sh", ".toml"}
-#: A citation can be an anchor, can list several numbers, and can continue in the next comment line.
-CITATION = re.compile(r"\b[Dd]ecisions?[-\s#]+(\d+(?:(?:,|\s+and)[\s#]+\d+)*)")
-
-
-def cited_numbers(text: str) -> list[str]:
-    return re.findall(r"\d+", " ".join(CITATION.findall(text)))
 
 
 def test_each_form_of_a_citation_is_found() -> None:
@@ -23,14 +15,5 @@ def test_each_form_of_a_citation_is_found() -> None:
 
 
 def test_each_cited_decision_exists_once() -> None:
-    pages = [page.read_text(encoding="utf-8") for page in DOCS.glob("internals/decisions-*.md")]
-    existing = re.findall(r"(?m)^## Decision (\d+)$", "".join(pages))
     files = [*ROOT.glob("*.md"), *(file for name in FOLDERS for file in (ROOT / name).rglob("*"))]
-    citations = [
-        (str(file.relative_to(ROOT)), number)
-        for file in files
-        if file.suffix in SUFFIXES
-        for number in cited_numbers(file.read_text(encoding="utf-8"))
-    ]
-    assert len(citations) > len(existing)
-    assert not [(file, number) for file, number in citations if existing.count(number) != 1]
+    check_citations(files, [DOCS / "internals/decisions-raft.md"])

@@ -15,18 +15,14 @@ import pytest
 from raftify.config import Config
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
-from tests.support.pages import DOCS, SNIPPET
+from tests.docs.page_programs import check_stop_by_signal, save_first_snippet
+from tests.support.pages import DOCS
 from tests.support.ports import free_address, free_ports
 from tests.support.programs import program, read_until
 
 pytestmark = pytest.mark.real
 
 COUNTER = str(Path(__file__).with_name("counter_node.py"))
-
-
-def save_first_snippet(page: str, file: Path) -> None:
-    text = (DOCS / page).read_text(encoding="utf-8")
-    file.write_text(SNIPPET.findall(text)[0], encoding="utf-8")
 
 
 async def run_cli(*arguments: str) -> None:
@@ -143,17 +139,7 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
-    """With two addresses, the node waits for the other one."""
-    save_first_snippet("programs/embedding.md", tmp_path / "server.py")
-    cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
-    arguments = "server.py", "data", cluster[0], ",".join(cluster)
-    async with program(*arguments, cwd=tmp_path) as node, asyncio.timeout(60):
-        assert node.stdout is not None
-        await node.stdout.readuntil(b"ready\n" if nodes == 1 else b"waits for an answer")
-        node.send_signal(number)
-        output, _ = await node.communicate()
-    assert b"Traceback" not in output
-    assert node.returncode == 0
+    await check_stop_by_signal(DOCS / "programs/embedding.md", tmp_path, nodes, number)
 
 
 def guide_node(
@@ -162,8 +148,8 @@ def guide_node(
     """Run the `node.py` of containers.md as the member `name`. `addresses` has all members."""
     folder = directory / name
     folder.mkdir(exist_ok=True)
-    save_first_snippet("tutorials/state-machines.md", folder / "store.py")
-    save_first_snippet("operations/containers.md", folder / "node.py")
+    save_first_snippet(DOCS / "tutorials/state-machines.md", folder / "store.py")
+    save_first_snippet(DOCS / "operations/containers.md", folder / "node.py")
     return program(
         "node.py",
         cwd=folder,

@@ -11,13 +11,13 @@ import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import aiohttp
 import pytest
 
 from examples.support.children import TOP
 from examples.support.program import RAFT_PORT_OFFSET, default_raft_addr
 from raftify.cli.main import main as raftify_cli
-from tests.support.ports import free_port_pair, free_ports
+from tests.docs.page_programs import run_curl
+from tests.support.ports import free_port_pair
 from tests.support.programs import program, read_until
 
 #: A part of the expected response to each curl command, in the order of the README.
@@ -68,26 +68,6 @@ async def three_nodes(text: str, example: str, folder: Path) -> AsyncIterator[No
         for node in running:
             await read_until(node, "serves HTTP")
         yield
-
-
-async def run_curl(request: str, *, fails: bool = False) -> str:
-    """Return the response. For a stream (option -N), return only the first line.
-
-    With `fails`, the request must end with an error.
-    """
-    curl = await asyncio.create_subprocess_exec(
-        "curl", "--silent", "--fail-with-body", "--max-time", "60", *shlex.split(request),
-        stdout=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    assert curl.stdout is not None
-    if request.startswith("-N "):
-        line = await curl.stdout.readline()
-        curl.terminate()
-        await curl.communicate()
-        return line.decode()
-    output, _ = await curl.communicate()
-    assert bool(curl.returncode) == fails, (request, output)
-    return output.decode()
 
 
 @pytest.mark.real
@@ -186,36 +166,3 @@ async def test_the_repairs_of_kvstore_work(tmp_path: Path) -> None:
                 await fail(mistake, "node 5 was added as a learner")
                 assert await asyncio.to_thread(raftify_cli, shlex.split(remove_fifth)) == 0
                 await run(add_fourth[-1])
-
-
-@pytest.mark.real
-@pytest.mark.timeout(180)
-@pytest.mark.skipif(shutil.which("curl") is None, reason="the READMEs use curl")
-async def test_the_booking_service_charges_once(tmp_path: Path) -> None:
-    """Its code has fixed ports, so a copy with free ones runs."""
-    ports = dict(zip(("7171", "7172", "7173", "8001", "8002"), free_ports(5), strict=True))
-    (copy := tmp_path / "booking").mkdir()
-    for file in (TOP / "addons/objects/examples/booking").glob("*.*"):
-        text = file.read_text(encoding="utf-8").replace(
-            "addons.objects.examples.booking", "booking"
-        )
-        text = re.sub("|".join(ports), lambda port: str(ports[port[0]]), text)
-        (copy / file.name).write_text(text, encoding="utf-8")
-    text = (copy / "README.md").read_text(encoding="utf-8")
-    text = text.replace("\\\n", "").replace("bin/raftify-cli", "bin/raftify.cli.main")
-    commands = re.findall(r"^\.venv/bin/(.*)$", text, re.MULTILINE)
-    *requests, charges = re.findall(r"^curl (.*)$", text, re.MULTILINE)
-    async with contextlib.AsyncExitStack() as stack:
-        running = [
-            await stack.enter_async_context(program("-m", *command.split(), cwd=tmp_path))
-            for command in commands
-        ]
-        for process, text in zip(running, [" serves "] * 3 + ["running on"] * 2, strict=True):
-            await read_until(process, text)
-        url = f"http://127.0.0.1:{ports['8001']}/events"
-        events = (await stack.enter_async_context(aiohttp.request("GET", url))).content
-        assert b'"12": null' in await events.readuntil(b"\n\n")
-        statuses = [json.loads(await run_curl(request))["status"] for request in requests]
-        assert statuses == ["reserved", "paying", "paying"]
-        assert (await events.readuntil(b'"paid"')).endswith(b'"paid"')
-        assert await run_curl(charges) == '["charged"]'

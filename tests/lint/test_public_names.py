@@ -2,35 +2,23 @@
 
 from __future__ import annotations
 
-import ast
 import inspect
-import re
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
 import raftify
-from tests.lint.public_names import PROVISIONAL, PUBLIC, STABLE
+from tests.lint.public_names import (
+    MODULE_ROW,
+    PROVISIONAL,
+    PUBLIC,
+    STABLE,
+    declared_names,
+    exported,
+    private_imports,
+)
 
 ROOT = Path(__file__).resolve().parents[2]
-FROM_IMPORT = re.compile(r"\bfrom (raftify[\w.]*) import (\([^)]*\)|[\w, ]+)")
-MODULE_ROW = re.compile(r"(?m)^\| \[(raftify[\w.]*)\]")
-IMPORT = re.compile(r"(?m)^\s*import (raftify[\w.]*)")
-
-
-def exported(module: str) -> set[str]:
-    """Return `__all__`. Without it, a module exports the classes and functions that it defines."""
-    found = import_module(module)
-    defined = (name for name, value in vars(found).items() if inspect.getmodule(value) is found)
-    return {name for name in getattr(found, "__all__", defined) if not name.startswith("_")}
-
-
-def private_imports(text: str) -> Iterator[str]:
-    yield from (module for module in IMPORT.findall(text) if module not in PUBLIC)
-    for module, names in FROM_IMPORT.findall(text):
-        for name in re.findall(r"(\w+)(?: as \w+)?", re.sub(r"#.*", "", names)):
-            if name not in PUBLIC.get(module, ()) and f"{module}.{name}" not in PUBLIC:
-                yield f"{module}.{name}"
 
 
 def test_the_modules_export_the_listed_names() -> None:
@@ -39,19 +27,14 @@ def test_the_modules_export_the_listed_names() -> None:
 
 
 def test_type_checkers_see_the_same_lazy_names_as_programs() -> None:
-    tree = ast.parse(inspect.getsource(raftify))
-    (for_checkers,) = (node for node in tree.body if isinstance(node, ast.If))
-    declared: dict[str, object] = {}
-    exec(ast.unparse(ast.Module(for_checkers.body, [])), {}, declared)
-    assert declared == {name: getattr(raftify, name) for name in raftify._LAZY}
+    assert declared_names(raftify) == {name: getattr(raftify, name) for name in raftify._LAZY}
 
 
 def test_the_api_reference_has_the_stable_and_the_provisional_names() -> None:
     page = (ROOT / "docs/reference/api.md").read_text()
     stable, provisional = page.split("## Provisional names")
     assert set(MODULE_ROW.findall(stable)) == STABLE.keys()
-    assert set(MODULE_ROW.findall(provisional)) == PROVISIONAL.keys() - STABLE.keys()
-    assert {name for name in PROVISIONAL["raftify"] if f"`{name}`" not in provisional} == set()
+    assert set(MODULE_ROW.findall(provisional)) == PROVISIONAL.keys()
 
 
 def is_marked(value: object) -> bool:
@@ -81,7 +64,9 @@ def test_pages_and_examples_import_only_public_names() -> None:
     for folder in ("deploy", "docs", "examples"):
         files += [p for p in (ROOT / folder).rglob("*") if p.suffix in {".md", ".py", ".sh"}]
     files.remove(ROOT / "docs/programs/other-languages.md")  # it generates its own modules
-    assert not [(path, name) for path in files for name in private_imports(path.read_text())]
+    assert not [
+        (path, name) for path in files for name in private_imports(path.read_text(), PUBLIC)
+    ]
 
 
 def test_private_imports_are_found() -> None:
@@ -92,7 +77,7 @@ def test_private_imports_are_found() -> None:
     )
     import raftify.node
     """
-    assert set(private_imports(text)) == {
+    assert set(private_imports(text, PUBLIC)) == {
         "raftify.version",
         "raftify.peers.Peer",
         "raftify.node",

@@ -10,8 +10,6 @@ from textwrap import dedent
 from tests.support.pages import DOCS
 
 PAGES = sorted(DOCS.rglob("*.md"))
-#: The parts of this tutorial continue each other, in the order of their names.
-TUTORIAL = [page for page in PAGES if page.parent == DOCS / "tutorials/objects"]
 
 _BLOCK = re.compile(
     r"^(?: *<!-- (?P<fails>fails) -->\n|\*\*(?P<tab>asyncio|blocking)\*\*\n\n)?"
@@ -79,6 +77,18 @@ def _output_after(text: str, matches: list[re.Match[str]]) -> str:
         return ""
     between = text[matches[0].end() : matches[1].start()]
     return "" if between.strip() else dedent(matches[1]["text"])
+
+
+def has_blocks(page: Path) -> bool:
+    return bool(blocks_of(page.read_text(encoding="utf-8")))
+
+
+def compile_first_snippet(page: Path) -> None:
+    """Fail unless a file can begin with it. Only later ones may use `await` at the top level."""
+    for tab in tabs_of(page):
+        blocks = blocks_of(page.read_text(encoding="utf-8"), tab=tab)
+        for first in [block for block in blocks if block.is_snippet][:1]:
+            compile(first.text, str(page), "exec")
 
 
 def tabs_of(page: Path) -> list[str]:

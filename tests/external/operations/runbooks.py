@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from pathlib import Path
 
 from tests.external.operations.machines import ROOT
 from tests.support.pages import is_shown
@@ -51,9 +52,9 @@ def _read_runbooks() -> dict[str, Runbook]:
     return runbooks
 
 
-def plain_commands(page: str) -> list[tuple[str, str]]:
+def plain_commands(page: Path) -> list[tuple[str, str]]:
     """Return each command of a page that does not use `step`, with its shown output."""
-    blocks = _BLOCK.findall((RUNBOOKS / page).read_text())
+    blocks = _BLOCK.findall(page.read_text())
     texts = [text for language, text in blocks if language == "console" and "./step" not in text]
     return [(text[2:].partition("\n")[0], text.partition("\n")[2]) for text in texts]
 

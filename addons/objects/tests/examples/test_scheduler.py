@@ -13,6 +13,8 @@ from examples.support.children import TOP
 from tests.support.forked_python import PYTHON
 from tests.support.ports import free_ports
 
+PROGRAM = TOP / "addons/objects/examples/scheduler.py"
+
 
 async def end(process: asyncio.subprocess.Process) -> None:
     if process.returncode is None:
@@ -35,7 +37,7 @@ async def test_one_process_at_a_time_runs_the_scheduler(tmp_path: Path) -> None:
 
     async with asyncio.TaskGroup() as readers, AsyncExitStack() as stack:
         for address in addresses:
-            command = (*PYTHON, str(TOP / "examples" / "scheduler.py"), address, *addresses)
+            command = (*PYTHON, str(PROGRAM), address, *addresses)
             process = await asyncio.create_subprocess_exec(
                 *command, cwd=tmp_path, stdout=asyncio.subprocess.PIPE
             )

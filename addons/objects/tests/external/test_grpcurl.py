@@ -1,4 +1,4 @@
-"""The commands of docs/programs/other-languages.md, with grpcurl and only the proto file."""
+"""The commands of other-languages.md, with grpcurl and only the proto file."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from examples.support.children import TOP
+from addons.objects.tests.docs.pages import ADDON, DOCS
 from tests.external.programs import require, run, started
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
 
-PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
-SECTION = PAGE.split("\n## Call a state machine\n")[0]
+PAGE = (DOCS / "guides/other-languages.md").read_text(encoding="utf-8")
 INSTALL = "run `micromamba create -p DIR -c conda-forge grpcurl`, and add DIR/bin to PATH"
 CERTIFICATES = """
 raftify-cli certs init
@@ -27,14 +26,14 @@ raftify-cli certs issue shop --role client
 
 
 def blocks(language: str) -> list[str]:
-    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", SECTION)
+    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", PAGE)
 
 
 @pytest.mark.parametrize("protection", ["secret", "certificates"])
 async def test_grpcurl_calls_a_command_and_a_query(tmp_path: Path, protection: str) -> None:
     require("grpcurl", INSTALL)
     (tmp_path / "bank.py").write_text(blocks("python")[0])
-    shutil.copy(TOP / "addons/objects/protos/state_service.proto", tmp_path)
+    shutil.copy(ADDON / "protos/state_service.proto", tmp_path)
     address = free_address()
     issue, serve, function, *calls = (
         block.replace("127.0.0.1:7171", address) for block in blocks("sh")
