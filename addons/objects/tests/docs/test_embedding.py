@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from addons.objects.tests.docs.pages import DOCS
+from addons.objects.tests.docs.manual import DOCS
 from tests.docs.page_programs import check_stop_by_signal
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from addons.objects.tests.docs.pages import ADDON, DOCS, PAGES, TUTORIAL
+from addons.objects.tests.docs.manual import ADDON, DOCS, PAGES, TUTORIAL
 from tests.docs.pages.blocks import compile_first_snippet, has_blocks, tabs_of
 from tests.docs.pages.reader import Reader
 from tests.support.ports import free_ports

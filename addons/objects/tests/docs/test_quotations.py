@@ -7,7 +7,7 @@ import tomllib
 
 import pytest
 
-from addons.objects.tests.docs.pages import ADDON, DOCS
+from addons.objects.tests.docs.manual import ADDON, DOCS
 from examples.support.children import TOP
 from tests.docs.quotations import check_citations, check_command_lines, check_messages, check_names
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from addons.objects.tests.docs.pages import ADDON, PAGES, TUTORIAL
+from addons.objects.tests.docs.manual import ADDON, PAGES, TUTORIAL
 from tests.docs.pages.type_check import check_types
 
 

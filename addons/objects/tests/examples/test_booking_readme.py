@@ -11,7 +11,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from addons.objects.tests.docs.pages import ADDON
+from addons.objects.tests.docs.manual import ADDON
 from tests.docs.page_programs import run_curl
 from tests.support.ports import free_ports
 from tests.support.programs import program, read_until

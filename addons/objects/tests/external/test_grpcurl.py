@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from addons.objects.tests.docs.pages import ADDON, DOCS
+from addons.objects.tests.docs.manual import ADDON, DOCS
 from tests.external.programs import require, run, started
 from tests.support.ports import free_address
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from addons.objects.tests.docs.pages import ADDON
+from addons.objects.tests.docs.manual import ADDON
 from tests.external.operations.containers import (
     IMAGE,
     Compose,

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import raftify
-from addons.objects.tests.docs.pages import ADDON, DOCS
+from addons.objects.tests.docs.manual import ADDON, DOCS
 from raftify import Problem, ProblemKind
 from tests.external.operations.cluster import Cluster
 from tests.external.operations.machines import DEPLOY, ROOT, Site, wait_until

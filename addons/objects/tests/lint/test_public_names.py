@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import raftify_objects
-from addons.objects.tests.docs.pages import ADDON, DOCS
+from addons.objects.tests.docs.manual import ADDON, DOCS
 from addons.objects.tests.lint.public_names import PUBLIC
 from tests.lint import public_names as framework
 from tests.lint.public_names import MODULE_ROW, declared_names, exported, private_imports
