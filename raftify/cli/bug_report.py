@@ -27,7 +27,7 @@ from raftify.concurrency.files import private_opener
 from raftify.errors import ConfigError, RaftifyError
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.version import VERSION
-from raftify.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind, is_of_state_machine
 from raftify.wire.report import NodeReport
 
 #: Replaces each text that can quote the data of the state machine.
@@ -58,7 +58,7 @@ def _can_quote_data(problem: Problem) -> bool:
     if problem.kind is ProblemKind.STATE_MACHINE:
         # The node quotes the exceptions of the state machine. A degradation has only measurements.
         return not problem.is_degradation
-    return problem.kind in KINDS_OF_STATE_MACHINES
+    return is_of_state_machine(problem)
 
 
 def _without_user_data(report: NodeReport) -> NodeReport:

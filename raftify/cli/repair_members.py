@@ -49,7 +49,7 @@ from raftify.cli.output import print_result, print_warning
 from raftify.errors import ConfigError, Rejected
 from raftify.monitoring.addon import load_addon
 from raftify.peers import Membership
-from raftify.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind, is_of_state_machine
 from raftify.wire.report import RunningState
 
 if TYPE_CHECKING:
@@ -155,14 +155,15 @@ def _fault(
     follows = (report.leader_id, report.term) == (leader.node_id, leader.term)
     if not follows or contact is None or observed.time_of(leader) - contact <= since:
         return "has no contact with the leader"
+    addon = load_addon()
     own = [problem for problem in report.problems if not problem.is_degradation]
     # A node reports its own hanging disk or state machine only after a fixed time limit. The
     # comparison with the other members finds these faults much earlier.
     for problem in (*own, *_degradations(observed, node_id)):
         if problem.kind in _FAULTS:
             return f"has a problem with its {problem.kind}"
-        is_own = problem.kind in KINDS_OF_STATE_MACHINES
-        if is_own and (subject := load_addon().fault_of(problem, observed, stopping)):
+        subject = is_of_state_machine(problem) and addon.fault_of(problem, observed, stopping)
+        if subject:
             return f"has a problem with its {subject}"
     return "is behind" if report.applied < committed else ""
 

@@ -20,16 +20,18 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from raftify.errors.arguments import short_repr
-from raftify.node.extended_machine import extension_attributes
+from raftify.node.extended_machine import ExtensionAttributes, extension_attributes
 from raftify.state_machine import AbstractStateMachine
-from raftify.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import MAX_REPORT_ITEMS
 
 
 def problems_of(machine: AbstractStateMachine) -> list[Problem]:
     """Return the problems that `machine` reports, and one for each attribute that is invalid."""
     try:
-        problems = _checked_problems(machine.problems)
+        problems = _checked_problems(
+            machine.problems, is_addon=isinstance(machine, ExtensionAttributes)
+        )
     except Exception as error:  # noqa: BLE001 - becomes a problem
         problems = [_unreadable("problems", error)]
     return _merged(problems + _read_counts(machine)[1])
@@ -51,18 +53,19 @@ def _merged(problems: list[Problem]) -> list[Problem]:
     return [replace(problem, text="; ".join(each)) for problem, each in texts.items()]
 
 
-def _checked_problems(value: object) -> list[Problem]:
+def _checked_problems(value: object, *, is_addon: bool) -> list[Problem]:
     # An iterator is invalid, too: it would be empty at the second check.
     if isinstance(value, str | bytes) or not isinstance(value, Collection):
         return [_invalid("problems", f"is {short_repr(value)}: assign a list of problems")]
-    return [_accepted(each) for each in tuple(value)]
+    return [_accepted(each, is_addon=is_addon) for each in tuple(value)]
 
 
-def _accepted(reported: object) -> Problem:
+def _accepted(reported: object, *, is_addon: bool) -> Problem:
     """Return a problem of a state machine with only the values that a state machine may set.
 
-    Readers trust the other kinds: they have no user data, and `status` derives its advice from
-    them. So such a kind becomes the name of a problem of the program.
+    Readers trust the kinds of the node: they have no user data, and `status` derives its advice
+    from them. So such a kind becomes the name of a problem of the program. Only the state machine
+    of an add-on can have kinds of its own.
     """
     if not isinstance(reported, Problem):
         return _invalid("problems", f"has {short_repr(reported)}: use `Problem.of_program`")
@@ -73,9 +76,11 @@ def _accepted(reported: object) -> Problem:
     kind = reported.kind
     text = _encodable(reported.text)
     is_warning = bool(reported.is_warning)
-    if kind not in KINDS_OF_STATE_MACHINES:
-        return Problem.of_program(str(kind), text, is_warning=is_warning)
-    return Problem(ProblemKind(kind), text, is_warning, name=reported.name)
+    if kind == ProblemKind.PROGRAM:
+        return Problem.of_program(reported.name, text, is_warning=is_warning)
+    if is_addon and kind not in tuple(ProblemKind):
+        return Problem(kind, text, is_warning, name=reported.name)
+    return Problem.of_program(str(kind), text, is_warning=is_warning)
 
 
 def _read_counts(machine: AbstractStateMachine) -> tuple[dict[str, int], list[Problem]]:

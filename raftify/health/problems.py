@@ -8,9 +8,10 @@ looks for a blocked event loop, a state machine that is unusable or *stuck* (a c
 10 s), a hanging disk, an exceeded quota, a missing leader and, on the leader, silent members. The
 last two count after five election timeouts, and only on a member. The leader is missing while this
 node hears no leader, whatever the other members know. After the same time, a leader reports that it
-still waits for `PositionCheck`. The monitor adds the problems that the state machine reports, and
-the *degradations* of this node: `ClusterHealth` has found it much slower than other members, or its
-clock wrong. For a stuck call of the state machine, it also logs the stack once.
+is not confirmed yet (`Extension.is_confirmed`). The monitor adds the problems that the state
+machine reports, and the *degradations* of this node: `ClusterHealth` has found it much slower than
+other members, or its clock wrong. For a stuck call of the state machine, it also logs the stack
+once.
 
 Example: a write to the log hangs. After 10 s, the node has a problem of the kind `DISK`, and logs a
 warning. It repeats the warning after one more minute, then after 10 and after 100 minutes. When the
@@ -68,20 +69,12 @@ _REPEAT_SECONDS: Final = 60.0
 _REPEAT_FACTOR: Final = 10
 #: The texts of these degradations begin with the label of the member.
 _LABELED_DEGRADATIONS: Final = (ProblemKind.DISK, ProblemKind.EVENT_LOOP, ProblemKind.STATE_MACHINE)
-#: The log lines for the end of a problem whose name is a function or a field. Failing code is no
-#: longer reported after some time, so its line must not say that the bug is fixed.
-_ENDS_OF_NAMED: Final = {
-    ProblemKind.FAILING_CODE: "no longer reports `{}`, because it has not failed here recently",
-    ProblemKind.LARGE_FIELD: "no longer reports the field `{}` as too large",
-}
-#: A member also stops reporting these kinds when it loses the leadership, although they remain.
-_KINDS_OF_LEADERS: Final = (ProblemKind.DEAD_LETTERS, ProblemKind.LATE_JOBS)
 
 
 class _Key(NamedTuple):
     """Identifies a problem from one check to the next, while the numbers in its text change."""
 
-    kind: ProblemKind
+    kind: str
     node_id: int | None
     name: str = ""
     is_warning: bool = False
@@ -95,12 +88,6 @@ class _Key(NamedTuple):
 
     def describe_end(self) -> str:
         """Return the log line for the end of the problem."""
-        if self.kind is ProblemKind.PAUSED_JOBS:
-            return f"no longer reports a pause of {self.name or 'all jobs'}"
-        if self.kind is ProblemKind.UPGRADE:  # also after a refusal, or a change of the leader
-            return "no longer reports a running upgrade"
-        if self.kind in _ENDS_OF_NAMED:
-            return _ENDS_OF_NAMED[self.kind].format(self.name)
         if self.kind is ProblemKind.SILENT_MEMBER:
             subject = f"node {self.node_id}"
         elif self.is_degradation:
@@ -109,8 +96,6 @@ class _Key(NamedTuple):
             subject = self.name or self.kind
         else:
             subject = f"{self.kind} ({self.name})" if self.name else self.kind
-        if self.kind in _KINDS_OF_LEADERS:
-            return f"no longer reports {subject}"
         return f"the problem with the {subject} has ended"
 
 
@@ -187,11 +172,9 @@ class HealthMonitor:
     def has_digest(self) -> bool:
         return self._runner.has_digest
 
-    @property
-    def has_shape_conflict(self) -> bool:
-        """True if the class of this member conflicts with the stored shape at this moment."""
-        problems = self._problems_of_state()
-        return any(each.kind is ProblemKind.SHAPE and not each.name for each in problems)
+    def why_not_ready(self) -> str:
+        """See `Extension.why_not_ready`."""
+        return self._extension.why_not_ready()
 
     def on_tick(self) -> None:
         """Measure the delay of this tick, and run the check if it is due."""
@@ -388,4 +371,5 @@ class HealthMonitor:
             if key.is_degradation and now - self._reports[key].last_seen < _QUIET_SECONDS:
                 continue
             del self._reports[key]
-            self._logger.info("%s: %s", label, key.describe_end())
+            text = self._extension.describe_end(key.kind, key.name) or key.describe_end()
+            self._logger.info("%s: %s", label, text)

@@ -51,12 +51,10 @@ _LAGGING: Final = (ProblemKind.BEHIND, ProblemKind.NO_CONTACT)
 _ABSENT: Final = (ProblemKind.NO_ANSWER, ProblemKind.NO_LEADER, ProblemKind.NOT_RUNNING)
 #: The whole cluster is slow if its best event loop, disk or link needs more than these seconds.
 _SLOW: Final = 0.25
-#: Each member reports these problems of the replicated data. The status has those of the leader.
-_DATA_PROBLEMS: Final = (ProblemKind.DEAD_LETTERS,)
 _CERTIFICATE_WARNING_DAYS: Final = 14
 
 #: Degradations of single members, by member and kind.
-_Views = Mapping[tuple[int | None, ProblemKind], Problem]
+_Views = Mapping[tuple[int | None, str], Problem]
 
 
 def own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
@@ -65,9 +63,8 @@ def own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
     if report.running_state is not RunningState.RUNNING:
         text = f"{node} is {report.running_state}: see its log"
         yield Problem(ProblemKind.NOT_RUNNING, text, node_id=i)
-    repeated = () if report.is_leader else _DATA_PROBLEMS
     for own in report.problems:
-        if own.kind not in repeated and not own.is_degradation:
+        if not own.is_degradation:
             # A node that answers has no blocked event loop anymore, so that is only a warning.
             has_ended = own.kind is ProblemKind.EVENT_LOOP
             is_warning = has_ended or own.is_warning

@@ -102,6 +102,16 @@ class Extension:
             deadline: a time of the event loop.
         """
 
+    # -- health -----------------------------------------------------------------------------
+
+    def why_not_ready(self) -> str:
+        """Return why the readiness check must fail although the node has caught up, or ""."""
+        return ""
+
+    def describe_end(self, kind: str, name: str) -> str:
+        """Return the log line for the end of a problem, or "" for the usual line."""
+        return ""
+
     # -- calls of clients and members -------------------------------------------------------
 
     async def answer_queries(self, queries: list[Query]) -> None:

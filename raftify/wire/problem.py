@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated, Final, Self
+from typing import Annotated, Self
 
 #: An age in seconds, with its valid range in a report. A reader converts it to a date, and dates
 #: have limits.
@@ -20,8 +20,7 @@ Seconds = Annotated[float, -1, 4e9]
 class ProblemKind(StrEnum):
     """The subject of a `Problem`. The values appear in the JSON of `raftify-cli status`.
 
-    A later release can add kinds. A client reads an unknown kind as `PROGRAM`, with the unknown
-    value in `Problem.name`.
+    A later release or an add-on can have further kinds. `Problem.kind` is then a plain `str`.
     """
 
     #: A problem that the program has defined. `Problem.name` says which one.
@@ -43,30 +42,6 @@ class ProblemKind(StrEnum):
     LINK = "link"
     #: The wall clock of a member differs from the clocks of the other members.
     CLOCK = "clock"
-
-    # The state machine of replicated objects reports these kinds.
-    #: The member's `State` class cannot run commands on the stored data. Without a `Problem.name`,
-    #: it conflicts with the stored shape, and the member is not ready. With the name "waiting", the
-    #: upgrade needs disk space or a majority with one release. With "refused step", a step of the
-    #: upgrade has failed, and the text can contain the key of a record.
-    SHAPE = "shape"
-    #: The leader converts the data for a new release, and commands wait.
-    UPGRADE = "upgrade"
-    #: The field `Problem.name` is too large for one stored record.
-    LARGE_FIELD = "large field"
-    #: The command, query or effect `Problem.name` has recently hung, or has ended its process.
-    FAILING_CODE = "failing code"
-    #: The thread of a call that has exceeded its time limit still runs.
-    THREAD = "thread"
-    #: The member cannot execute commands. As the leader, it transfers its role.
-    COMMANDS = "commands"
-    #: The wall clock of the leader is or was wrong, or has jumped.
-    TIME_OF_COMMANDS = "time of commands"
-    PAUSED_JOBS = "pause of jobs"
-    LATE_JOBS = "late jobs"
-    #: Jobs need a command or an effect that the member's release lacks.
-    CODE_OF_JOBS = "code of jobs"
-    DEAD_LETTERS = "dead letters"
 
     # The status of a cluster derives these kinds from the reports of all members.
     NO_LEADER = "no leader"
@@ -96,25 +71,6 @@ class ProblemKind(StrEnum):
     SLOW_CLUSTER = "slow cluster"
 
 
-#: The kinds that a state machine may report. The texts of these problems can quote its data.
-KINDS_OF_STATE_MACHINES: Final = frozenset(
-    {
-        ProblemKind.PROGRAM,
-        ProblemKind.SHAPE,
-        ProblemKind.UPGRADE,
-        ProblemKind.LARGE_FIELD,
-        ProblemKind.FAILING_CODE,
-        ProblemKind.THREAD,
-        ProblemKind.COMMANDS,
-        ProblemKind.TIME_OF_COMMANDS,
-        ProblemKind.PAUSED_JOBS,
-        ProblemKind.LATE_JOBS,
-        ProblemKind.CODE_OF_JOBS,
-        ProblemKind.DEAD_LETTERS,
-    }
-)
-
-
 @dataclass(frozen=True, slots=True)
 class Problem:
     """A condition of a node or a cluster that needs the attention of an operator.
@@ -122,21 +78,21 @@ class Problem:
     A program creates its problems with `of_program`; see `AbstractStateMachine.problems`.
 
     Attributes:
-        kind: the subject of the problem.
+        kind: the subject of the problem; a `str` if it is none of `ProblemKind`.
         text: a description for operators. Its wording can change in any release.
         is_warning: the cluster counts as healthy despite this problem.
         node_id: the member that has the problem; None if no single member has it.
         other_id: for a link, the member at the other end.
         seconds: the time since the problem began; None if that is unknown. It is an age, because
             the clock of the reader can differ.
-        name: tells problems of one kind apart. It is the name that a program has chosen, or the
-            name of a field or a function. In the status of a cluster, it can also be the ends of a
+        name: tells problems of one kind apart. It is the name that a program has chosen.
+            In the status of a cluster, it can also be the ends of a
             link, as in "1-3", or the address of a node that is not a member.
         is_degradation: the comparison with other members has found the problem. For example, a
             degraded disk is much slower than the disks of other members, but may still work.
     """
 
-    kind: ProblemKind
+    kind: ProblemKind | str
     text: str
     is_warning: bool = False
     node_id: int | None = None
@@ -149,3 +105,8 @@ class Problem:
     def of_program(cls, name: str, text: str, *, is_warning: bool = False) -> Self:
         """Return a problem of the program. `name` is its short subject, such as "cache"."""
         return cls(ProblemKind.PROGRAM, text, is_warning, name=name)
+
+
+def is_of_state_machine(problem: Problem) -> bool:
+    """Return True unless raftify itself has found `problem`. Its text can then quote data."""
+    return problem.kind is ProblemKind.PROGRAM or not isinstance(problem.kind, ProblemKind)

@@ -30,6 +30,7 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_
 from raftify.core.progress import ProgressState
 from raftify.core.types import Role
 from raftify.errors import MalformedMessage
+from raftify.errors.text import short_line
 from raftify.peers import Membership
 from raftify.wire.problem import Problem, ProblemKind, Seconds
 
@@ -333,7 +334,7 @@ def metrics_fields(metrics: Metrics) -> dict[str, Any]:
     return {each.name: getattr(metrics, each.name) for each in fields(Metrics)}
 
 
-def has_problem(metrics: Metrics, *kinds: ProblemKind) -> bool:
+def has_problem(metrics: Metrics, *kinds: str) -> bool:
     """Return True if a node reports one of these kinds of problems. Degradations do not count."""
     return any(each.kind in kinds and not each.is_degradation for each in metrics.problems)
 
@@ -398,6 +399,9 @@ def _checked(value: Any, hint: Any, path: str) -> Any:
     """Convert a JSON value to the type `hint`, or raise a ValueError that names `path`."""
     kind, arguments = get_origin(hint) or hint, get_args(hint)
     result: object = None
+    if arguments == (ProblemKind, str):
+        # Readers also show the kinds of a newer release or of an add-on.
+        return _scalar(value, ProblemKind, ()) or short_line(_checked(value, str, path))
     if kind in (Union, UnionType):
         return None if value is None else _checked(value, arguments[0], path)
     if kind is tuple and isinstance(value, list):
@@ -411,8 +415,6 @@ def _checked(value: Any, hint: Any, path: str) -> Any:
     elif is_dataclass(kind) and isinstance(value, dict):
         if kind is Membership:
             value = _nested(value)
-        elif kind is Problem:
-            value = _with_known_kind(value)
         result = _checked_fields(value, kind, path)
     elif not isinstance(value, list | dict):
         result = _scalar(value, kind, arguments)
@@ -458,14 +460,6 @@ def _nested(described: dict[str, Any]) -> dict[str, Any]:
             for key, peer in peers.items()
         }
     return described | {"conf_state": described, "peers": peers}
-
-
-def _with_known_kind(problem: dict[str, Any]) -> dict[str, Any]:
-    """Treat a kind of a newer release like a problem of the program, so that readers show it."""
-    kind = problem.get("kind")
-    if isinstance(kind, str) and kind not in tuple(ProblemKind):
-        return problem | {"kind": ProblemKind.PROGRAM, "name": kind}
-    return problem
 
 
 @cache

@@ -266,25 +266,6 @@ async def test_a_problem_keeps_its_start_while_its_text_changes(
     assert caplog.text.count("% full") == 1
 
 
-@pytest.mark.parametrize(
-    ("kind", "name", "text"),
-    [
-        (ProblemKind.PAUSED_JOBS, "functions", "no longer reports a pause of functions"),
-        (ProblemKind.FAILING_CODE, "charge", "`charge`, because it has not failed here recently"),
-        (ProblemKind.LARGE_FIELD, "orders", "the field `orders`"),
-        (ProblemKind.DEAD_LETTERS, "", "no longer reports dead letters"),
-        (ProblemKind.UPGRADE, "", "no longer reports a running upgrade"),
-        (
-            ProblemKind.COMMANDS,
-            "child process",
-            "the problem with the commands (child process) has ended",
-        ),
-    ],
-)
-def test_the_end_of_a_problem_names_its_subject(kind: ProblemKind, name: str, text: str) -> None:
-    assert text in problems._Key(kind, None, name).describe_end()
-
-
 @simulated(1)
 async def test_problems_with_one_name_are_all_reported(cluster: SimulatedCluster) -> None:
     raft = (await cluster.leader()).raft

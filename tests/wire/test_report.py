@@ -15,7 +15,7 @@ from raftify.cli.describe import show_metrics, show_node
 from raftify.cli.status import show_status
 from raftify.errors import MalformedMessage
 from raftify.monitoring.cluster_status import Observations
-from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem
 from raftify.wire.report import decode_report
 from tests.support.reports import degraded, progress, report
 
@@ -39,7 +39,7 @@ def test_a_report_can_be_decoded_and_unknown_keys_are_ignored() -> None:
 
 def test_a_problem_of_a_newer_release_is_kept() -> None:
     (problem,) = report(1, problems=[EVENT | {"kind": "novelty", "is_warning": True}]).problems
-    assert problem == Problem(ProblemKind.PROGRAM, "slow", True, seconds=1.5, name="novelty")
+    assert problem == Problem("novelty", "slow", True, seconds=1.5)
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "null", "{}", "[" * 100_000], ids=lambda t: t[:9])

@@ -13,10 +13,10 @@ from addons.objects.tests.support.states import Members, replicated, set_wall_cl
 from raftify import QueryFailed
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
-from raftify.wire.problem import ProblemKind
 from raftify_objects import CommandFailed, Cron, State, command, context, effect, query
 from raftify_objects.host.extension import calls_of
 from raftify_objects.host.service_calls import Leadership
+from raftify_objects.problems import ObjectsProblem
 from raftify_objects.testing import Clock
 
 TEN_YEARS = 3650 * 86_400.0
@@ -81,7 +81,9 @@ async def events(members: Members) -> list[str]:
 
 def is_warned(node: SimulatedNode[Any]) -> bool:
     problems = node.raft.metrics().problems
-    return any(each.kind is ProblemKind.TIME_OF_COMMANDS and each.is_warning for each in problems)
+    return any(
+        each.kind == ObjectsProblem.TIME_OF_COMMANDS and each.is_warning for each in problems
+    )
 
 
 # -- quiet clusters -------------------------------------------------------------------------

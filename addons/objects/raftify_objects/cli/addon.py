@@ -20,13 +20,14 @@ from raftify.errors import ConfigError, StorageCorrupted
 from raftify.monitoring.addon import Addon, EntryText
 from raftify.state_machine import AbstractStateMachine
 from raftify.storage import LogReader
-from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem
 from raftify.wire.report import NodeReport, has_problem
 from raftify_objects.cli.call_parser import add_call
 from raftify_objects.cli.export.parser import add_export
 from raftify_objects.cli.jobs_parser import add_jobs, add_work
 from raftify_objects.cli.tables_parser import add_records, add_tables
 from raftify_objects.cli.upgrade.check_upgrade import add_check_upgrade
+from raftify_objects.problems import ObjectsProblem
 
 if TYPE_CHECKING:
     from raftify.monitoring.cluster_status import ClusterStatus, Observations
@@ -93,7 +94,7 @@ class ObjectsAddon(Addon):
         return partial(ServedNode, kind, setup=setup, startup=startup, pause_jobs=pause_jobs)
 
     def prevents_serving(self, problem: Problem) -> bool:
-        return problem.kind == ProblemKind.SHAPE
+        return problem.kind == ObjectsProblem.SHAPE
 
     def entry_text(self, log: LogReader | None) -> EntryText:
         from raftify_objects.cli.entries import EntryTexts
@@ -142,16 +143,16 @@ class ObjectsAddon(Addon):
         member that runs commands. So that problem does not count if no stopped member has the
         active release. Otherwise a refused release would prevent the restarts that remove it.
         """
-        if problem.kind == ProblemKind.SHAPE:
+        if problem.kind == ObjectsProblem.SHAPE:
             return "" if _have_other_releases(observed, stopping) else "release"
-        if problem.kind == ProblemKind.COMMANDS:
+        if problem.kind == ObjectsProblem.COMMANDS:
             return problem.kind
-        if problem.kind != ProblemKind.PROGRAM:
+        if problem.kind in tuple(ObjectsProblem):
             return ""
         return super().fault_of(problem, observed, stopping)
 
     def slowness_of(self, report: NodeReport) -> str:
-        return "has stuck threads" if has_problem(report, ProblemKind.THREAD) else ""
+        return "has stuck threads" if has_problem(report, ObjectsProblem.THREAD) else ""
 
     def samples(self, report: NodeReport) -> Iterator[tuple[str, dict[str, str], float]]:
         for name in _JOB_COUNTS:

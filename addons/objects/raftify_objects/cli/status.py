@@ -6,9 +6,10 @@ from dataclasses import dataclass, fields
 from typing import Any, Final, Self
 
 from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus, Observations, StatusLine
-from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem
 from raftify.wire.report import NodeReport
 from raftify_objects.cli.releases import DataStatus, Release
+from raftify_objects.problems import ObjectsProblem
 
 #: This is no `Problem`. It would never end on Windows, and so hide the other warnings.
 _NO_ISOLATION: Final = (
@@ -117,13 +118,15 @@ class ObjectsStatus(ClusterStatus):
         An upgrade can still be refused, so a script must not take it for the end of its deployment.
         """
         for problem in self.problems:
-            if problem.kind == ProblemKind.UPGRADE:
+            if problem.kind == ObjectsProblem.UPGRADE:
                 return problem
         # A new leader reports the upgrade only when it has the releases of the other voters.
         active = self.data and self.data.release
         for member in self.members:
             if member.node_id == self.leader_id and member.release not in (None, active):
-                return Problem(ProblemKind.UPGRADE, "the release of the leader is not active yet")
+                return Problem(
+                    ObjectsProblem.UPGRADE, "the release of the leader is not active yet"
+                )
         return None
 
     def is_waiting_useless(self) -> bool:
@@ -137,12 +140,14 @@ class ObjectsStatus(ClusterStatus):
             return False
         kinds = {problem.kind for problem in self.problems if problem.node_id == self.leader_id}
         # A report still has an earlier refusal in the first second of an upgrade.
-        return ProblemKind.SHAPE in kinds and ProblemKind.UPGRADE not in kinds
+        return ObjectsProblem.SHAPE in kinds and ObjectsProblem.UPGRADE not in kinds
 
     def public_text(self, problem: Problem) -> str:
-        if problem.kind == ProblemKind.SHAPE and problem.name == "refused step":
+        if problem.kind == ObjectsProblem.SHAPE and problem.name == "refused step":
             member = self.label(problem.node_id)
             return f"{member} has refused an upgrade, and no record has changed"
+        if problem.kind in tuple(ObjectsProblem):
+            return ""
         return ClusterStatus.public_text(self, problem)  # `slots` prevents a plain `super()`
 
 

@@ -15,8 +15,8 @@ import pytest
 
 from addons.objects.tests.support.states import Members, replicated, set_wall_clock
 from raftify import Config, blocking
-from raftify.wire.problem import ProblemKind
 from raftify_objects import EffectFailure, State, Table, command, context, effect
+from raftify_objects.problems import ObjectsProblem
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
@@ -249,4 +249,4 @@ def test_effects_on_threads_can_block_and_count_until_they_end(tmp_path: Path) -
 
 def problems_of_code(node: blocking.Node[Agency]) -> dict[str, str]:
     problems = node.raft.state_machine().problems
-    return {each.name: each.text for each in problems if each.kind is ProblemKind.FAILING_CODE}
+    return {each.name: each.text for each in problems if each.kind == ObjectsProblem.FAILING_CODE}

@@ -12,9 +12,9 @@ import pytest
 from addons.objects.tests.leader.ledger import Ledger, roles_with_sessions
 from addons.objects.tests.support.states import Members, SimulatedRunner, replicated
 from raftify.errors import StorageError
-from raftify.wire.problem import ProblemKind
 from raftify_objects.leader.executor import IDLE, Request
 from raftify_objects.leader.watchdog import Watchdog
+from raftify_objects.problems import ObjectsProblem
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,9 @@ def break_executors(monkeypatch: pytest.MonkeyPatch, nodes: list[Any], how: str)
 
 def problem_of(node: Any) -> str:
     problems = node.raft.metrics().problems
-    return "".join(p.text for p in problems if p.kind is ProblemKind.COMMANDS and not p.is_warning)
+    return "".join(
+        p.text for p in problems if p.kind == ObjectsProblem.COMMANDS and not p.is_warning
+    )
 
 
 @pytest.mark.parametrize(

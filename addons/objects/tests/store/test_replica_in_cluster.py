@@ -25,7 +25,8 @@ from raftify.errors import (
     StorageFull,
 )
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem
+from raftify_objects.problems import ObjectsProblem
 from raftify_objects.store.lmdb.file import LmdbRecords
 from raftify_objects.store.records import HEAD, Changes
 from raftify_objects.store.replica import Replica
@@ -569,9 +570,9 @@ async def test_a_long_digest_delays_the_next_one_but_no_write(cluster: Cluster) 
 @simulated(1, machine=lambda: Replica(None))
 async def test_a_warning_is_in_the_status_until_it_ends(cluster: Cluster) -> None:
     node: Member = await cluster.leader()
-    node.machine.set_problem(Problem(ProblemKind.LARGE_FIELD, "Bank.names is large"))
+    node.machine.set_problem(Problem(ObjectsProblem.LARGE_FIELD, "Bank.names is large"))
     await cluster.until(lambda: problems(node.raft) == "Bank.names is large")
-    node.machine.set_problem(Problem(ProblemKind.LARGE_FIELD, ""))
+    node.machine.set_problem(Problem(ObjectsProblem.LARGE_FIELD, ""))
     await cluster.until(lambda: not problems(node.raft))
 
 

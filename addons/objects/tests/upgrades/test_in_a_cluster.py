@@ -35,7 +35,6 @@ from raftify.errors import PermissionDenied, ShapeMismatch, Upgrading
 from raftify.monitoring.console import _message_of
 from raftify.monitoring.poller import ClusterPoller
 from raftify.testing.simulation import SimulatedNode
-from raftify.wire.problem import ProblemKind
 from raftify_objects import Migration, State, StoredAs, Table, command, context, effect
 from raftify_objects.api.json_calls import JsonCommands, read_json
 from raftify_objects.cli.releases import DataStatus
@@ -43,6 +42,7 @@ from raftify_objects.errors import ChangesLost, UpgradeRefused
 from raftify_objects.host.service_calls import Leadership
 from raftify_objects.leader.calls.json_calls import JsonAnswer
 from raftify_objects.prefixes import RELAY_PREFIX
+from raftify_objects.problems import ObjectsProblem
 from raftify_objects.upgrades.passes import StepLimits
 
 pytestmark = pytest.mark.slow
@@ -157,7 +157,7 @@ async def test_the_old_release_continues_after_a_refusal(
             await members.read(follower, prices)
     term = leader.raft.metrics().term
     await asyncio.sleep(4 if kind is Hanging else 0)  # the watchdog would report a fault by then
-    assert [problem.kind for problem in leader.machine.problems] == [ProblemKind.SHAPE]
+    assert [problem.kind for problem in leader.machine.problems] == [ObjectsProblem.SHAPE]
     assert leader.raft.metrics().term == term
     await members.restart(follower, V1)  # one member is enough
     await members.cluster.until(lambda: follower.leads)

@@ -10,9 +10,9 @@ from addons.objects.tests.support.states import Members, SimulatedClient, replic
 from addons.objects.tests.upgrades.rollouts import leader_in
 from addons.objects.tests.upgrades.shops import Shop, ThirdShop, contents, third_contents
 from raftify.errors import Upgrading
-from raftify.wire.problem import ProblemKind
 from raftify_objects.errors import UpgradeRefused
 from raftify_objects.host.service_calls import Leadership
+from raftify_objects.problems import ObjectsProblem
 from raftify_objects.upgrades.passes import StepLimits
 
 
@@ -31,7 +31,7 @@ async def test_callers_and_the_status_see_the_progress(
         with pytest.raises(Upgrading, match=r"commands wait for pass \d of 9"):
             await caller.with_options(timeout=0.3).call(ThirdShop.count)
     (problem,) = node.machine.problems
-    assert (problem.kind, problem.is_warning) == (ProblemKind.UPGRADE, True)
+    assert (problem.kind, problem.is_warning) == (ObjectsProblem.UPGRADE, True)
     assert await members.read(node, lambda shop: shop.notes[1]) == "note"
     await members.cluster.until(lambda: not node.machine.problems)
     assert await members.call(node, ThirdShop.count) == 6

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from addons.objects.tests.server.errands import Errands
-from raftify.wire.problem import ProblemKind
 from raftify_objects import Node
+from raftify_objects.problems import ObjectsProblem
 from raftify_objects.store.jobs import JobRecord, Jobs
 
 
@@ -72,7 +72,7 @@ class Agency:
 
     def problem(self, function: Any) -> str:
         problems = self.node.raft.state_machine().problems
-        key = ProblemKind.FAILING_CODE, function.name, True
+        key = ObjectsProblem.FAILING_CODE, function.name, True
         return "".join(p.text for p in problems if (p.kind, p.name, p.is_warning) == key)
 
     @property

@@ -17,8 +17,8 @@ from addons.objects.tests.server.queries.library import Library
 from addons.objects.tests.server.single import single
 from raftify import Config, QueryFailed
 from raftify.errors import CodeUnavailable
-from raftify.wire.problem import ProblemKind
 from raftify_objects import Client, Node
+from raftify_objects.problems import ObjectsProblem
 from raftify_objects.reads import MAX_SLOW
 from raftify_objects.server import queries
 from raftify_objects.server.channel import Channel
@@ -87,7 +87,9 @@ def child_reads(node: Node[Library]) -> Any:
 
 def failing_code(node: Node[Library]) -> dict[str, str]:
     problems = node.raft.state_machine().problems
-    return {p.name: p.text for p in problems if p.kind is ProblemKind.FAILING_CODE and p.is_warning}
+    return {
+        p.name: p.text for p in problems if p.kind == ObjectsProblem.FAILING_CODE and p.is_warning
+    }
 
 
 async def waiting_children(directory: Path, count: int = 1) -> list[int]:

@@ -15,8 +15,8 @@ import pytest
 from addons.objects.tests.server.hazards import Hazards
 from addons.objects.tests.server.single import single
 from raftify.node import periodic
-from raftify.wire.problem import ProblemKind
 from raftify_objects.leader import watchdog
+from raftify_objects.problems import ObjectsProblem
 from raftify_objects.store.records import FileId
 from raftify_objects.store.replica import Replica
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
@@ -81,7 +81,7 @@ async def test_an_idle_leader_reports_a_child_that_cannot_open_the_records(
             # Only the child opens the file by this name.
             patch.setattr(replica.records, "file_id", FileId("missing.mdb"))
             await until(lambda: not replica.can_lead, 20)
-            assert [problem.kind for problem in replica.problems] == [ProblemKind.COMMANDS]
+            assert [problem.kind for problem in replica.problems] == [ObjectsProblem.COMMANDS]
         await until(lambda: not replica.problems, 20)
 
 

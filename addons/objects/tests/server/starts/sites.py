@@ -15,8 +15,8 @@ from pathlib import Path
 import raftify
 from addons.objects.tests.server.starts import gate
 from addons.objects.tests.server.starts.gate import Gate
-from raftify.wire.problem import ProblemKind
 from raftify_objects import Client
+from raftify_objects.problems import ObjectsProblem
 from tests.support.ports import free_address
 from tests.support.process_tree import TIMEOUT, children, eventually, is_alive
 from tests.support.programs import program, read_until
@@ -84,7 +84,7 @@ class Site:
     async def problem(self, address: str) -> str:
         async with Client(Gate, cluster=address) as client:
             problems = (await client.raft.metrics()).problems
-        return " ".join(each.text for each in problems if each.kind is ProblemKind.COMMANDS)
+        return " ".join(each.text for each in problems if each.kind == ObjectsProblem.COMMANDS)
 
     async def recover(self) -> None:
         """Wait until no member has a problem."""
