@@ -1,7 +1,6 @@
 """The programs that measure the figures of the README and the manual.
 
 peers/       the comparison with other systems
-upgrades/    the pause of an upgrade
 systems/     the programs of the other systems
 node.py      a node and a client of a state machine
 driver.py    starts a cluster, measures it, and checks the measurement

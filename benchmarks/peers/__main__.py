@@ -4,208 +4,55 @@ The parts are:
 
   fast      `raft.propose` beside other Raft libraries, and `raft.read`
   slow      `raft.propose` with 1 ms added to each flush
-  clients   the clients of both layers beside etcd
-  records   the import and the pages of pydantic records beside SQLite
+  clients   `RaftServiceClient.propose` beside etcd
 """
 
 from __future__ import annotations
 
-import argparse
-import asyncio
-import os
 import sys
-import time
-from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, contextmanager
-from dataclasses import dataclass, replace
-from itertools import product
-from pathlib import Path
+from collections.abc import Sequence
 
-from benchmarks.driver import RATE, RESULTS, Cluster, InvalidRun, Program
-from benchmarks.load import IN_FLIGHT
 from benchmarks.peers import report
-from benchmarks.peers.disk import flush_ms, slow_disk
-from benchmarks.peers.machine import describe_machine, objections, observe_machine
-from benchmarks.peers.report import Report, Sample
+from benchmarks.peers.comparison import Load, Parts, absolute, make_parser, parse, run
+from benchmarks.peers.report import Report
 from benchmarks.systems import catalog
-from benchmarks.systems.catalog import LIBRARIES, System, Unavailable
-from examples.support.children import TOP, ChildFailed
-
-_PARTS = ["fast", "slow", "clients", "records"]
-_DELAY_MICROSECONDS = 1000
-#: Seconds for each measurement of the machine's speed. A run with very short rounds uses less.
-_SPEED_SECONDS = 3
+from benchmarks.systems.catalog import LIBRARIES, System
 
 
-@dataclass(frozen=True, slots=True)
-class Load:
-    """One kind of request, and the systems that get it, by the name of their row."""
-
-    title: str
-    command: str
-    rows: Mapping[str, System]
-
-
-#: The loads of a part, and the programs of its systems.
-Comparison = tuple[list[Load], dict[System, Program]]
-
-
-def loads_of(part: str, libraries: Sequence[System]) -> list[Load]:
-    """Return the loads of a part. Only the systems of the first one are started."""
-    if part == "fast":
-        return [
+def parts_with(libraries: Sequence[System]) -> Parts:
+    on_slow_disk = {s.title: s for s in libraries if not s.skips_slow_disk}
+    clients = {s.title: s for s in (catalog.SERVICE, catalog.ETCD)}
+    return {
+        "fast": [
             Load(report.WRITE, "write", {s.title: s for s in libraries}),
             Load(report.READ, "read", {"`raft.read`": LIBRARIES["raftify"]}),
-        ]
-    if part == "slow":
-        rows = {s.title: s for s in libraries if not s.skips_slow_disk}
-        return [Load(report.SLOW_WRITE, "write", rows)]
-    if part == "clients":
-        writers = (catalog.SERVICE, catalog.OBJECTS, catalog.ETCD)
-        readers = {"`Client.read` (objects)": catalog.OBJECTS, "etcd": catalog.ETCD}
-        return [
-            Load(report.CLIENT_WRITE, "write", {s.title: s for s in writers}),
-            Load(report.CLIENT_READ, "read", readers),
-        ]
-    rows = {s.title: s for s in (catalog.RECORDS, catalog.SQLITE)}
-    return [Load(report.IMPORT, "write", rows), Load(report.PAGES, "read_pages", rows)]
+        ],
+        "slow": [Load(report.SLOW_WRITE, "write", on_slow_disk)],
+        "clients": [Load(report.CLIENT_WRITE, "write", clients)],
+    }
 
 
-async def compare(
-    loads: Sequence[Load], programs: Mapping[System, Program], arguments: argparse.Namespace
-) -> list[Sample]:
-    """Start a cluster of each system, and measure each load on them in turn.
-
-    The rounds are short and alternate, because the speed of a machine changes within seconds.
-    """
-    samples = []
-    async with AsyncExitStack() as stack:
-        running = {}
-        for system, program in programs.items():
-            cluster = await stack.enter_async_context(
-                Cluster.open(program, arguments.results, system.members)
-            )
-            source = await cluster.start_client(*system.client) if system.client else cluster.leader
-            if system.needs_data:
-                await cluster.load(source, "write_data")
-            running[system] = cluster, source
-        for number, load, in_flight in product(range(arguments.rounds), loads, IN_FLIGHT):
-            rows = deque(load.rows.items())
-            rows.rotate(number)  # so that the position in a round favors no system
-            for row, system in rows:
-                if system in running and in_flight <= system.max_in_flight:
-                    cluster, source = running[system]
-                    seconds = system.round_factor * arguments.seconds
-                    values = await cluster.measure(source, load.command, in_flight, seconds)
-                    samples.append(Sample(load.title, row, in_flight, values))
-                    name = f"round {number + 1}, {load.title}, {in_flight} in flight, {row}"
-                    print(f"{name}: {values[RATE]:,.0f}", flush=True)
-    return samples
-
-
-def prepare(arguments: argparse.Namespace, results: Report) -> list[Comparison]:
-    """Build the programs of the selected parts. Omit those that cannot run here."""
-    libraries = [LIBRARIES[name] for name in arguments.systems]
-    if arguments.checkout:
-        libraries.append(catalog.from_checkout(arguments.checkout))
-    comparisons = []
-    for part in arguments.only:
-        loads = loads_of(part, libraries)
-        prefix: list[str] = []
-        programs = {}
-        with _skipping(f"the part {part}", results):
-            if part == "slow":
-                prefix = slow_disk(arguments.build_dir, _DELAY_MICROSECONDS)
-                results.settings[report.SLOW_FLUSH] = flush_ms(arguments.results, prefix)
-            for system in loads[0].rows.values():
-                with _skipping(system.title, results):
-                    program = catalog.program_of(system, arguments.build_dir)
-                    programs[system] = replace(program, command=(*prefix, *program.command))
-        comparisons.append((loads, programs))
-    return comparisons
-
-
-@contextmanager
-def _skipping(name: str, results: Report) -> Iterator[None]:
-    try:
-        yield
-    except Unavailable as error:
-        results.objections.append(f"skipped {name}: {error}")
-        print(results.objections[-1], flush=True)
-
-
-def _absolute(path: str) -> Path:
-    return Path(path).resolve()
-
-
-def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.peers",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def main() -> int:
+    parser = make_parser(__package__, __doc__, list(parts_with([])))
     add = parser.add_argument
-    add("--only", nargs="+", choices=_PARTS, default=_PARTS, help="measure only these parts")
-    add("--rounds", type=int, default=7, help="default: %(default)s")
-    add("--seconds", type=float, default=0.4, help="for each measurement (default: %(default)s)")
     add(
         "--systems", nargs="+", choices=list(LIBRARIES), default=list(LIBRARIES),
         help="measure only these libraries in the parts fast and slow",
     )  # fmt: skip
     add(
-        "--checkout", type=_absolute, metavar="DIR",
+        "--checkout", type=absolute, metavar="DIR",
         help="also measure the writes of DIR/raftify in the parts fast and slow",
     )  # fmt: skip
-    add(
-        "--build-dir", type=_absolute, default=TOP / "build" / "peers", metavar="DIR",
-        help="for the built programs; delete one to build it again (default: build/peers)",
-    )  # fmt: skip
-    add(
-        "--results", type=_absolute, default=RESULTS, metavar="DIR",
-        help="for the results and the data of the nodes (default: bench-results)",
-    )  # fmt: skip
-    add("--publish", action="store_true", help="write the tables of the README and the manual")
-    arguments = parser.parse_args()
-    if arguments.rounds < 1 or not 0 < arguments.seconds <= 10:
-        parser.error("--rounds must be at least 1, and --seconds above 0 and at most 10")
+    arguments = parse(parser)
     if arguments.checkout and not (arguments.checkout / "raftify" / "__init__.py").exists():
         parser.error(f"--checkout: {arguments.checkout} does not contain the package raftify")
-    return arguments
-
-
-def main() -> int:
-    arguments = parse_arguments()
-    arguments.results.mkdir(parents=True, exist_ok=True)
-    # The nodes would inherit the secret of the user.
-    os.environ.pop("RAFTIFY_SECRET", None)
-    os.environ.pop("RAFTIFY_SECRET_FILE", None)
-    results = Report(
-        describe_machine() | {"rounds": arguments.rounds, "seconds": arguments.seconds}
-    )
-    results.settings[report.FLUSH] = flush_ms(arguments.results, [])
-    if arguments.only != _PARTS or arguments.systems != list(LIBRARIES) or arguments.checkout:
-        results.objections.append("the pages need a run without --only, --systems and --checkout")
-    comparisons = prepare(arguments, results)
-    if arguments.publish:
-        results.exit_on_objections()
-    exit_code = 0
-    with observe_machine(results.settings, min(_SPEED_SECONDS, 8 * arguments.seconds)):
-        for loads, programs in comparisons:
-            try:
-                results.samples += asyncio.run(compare(loads, programs, arguments))
-            except (ChildFailed, InvalidRun) as error:
-                results.objections.append(f'the measurement of "{loads[0].title}" failed: {error}')
-                exit_code = 1
-    results.objections += objections(results.settings)
-    path = arguments.results / time.strftime("peers-%Y%m%d-%H%M%S.json")
-    results.save(path)
-    print("", *filter(None, results.blocks().values()), f"wrote {path}", sep="\n\n")
-    for objection in results.objections:
-        print(f"do not publish: {objection}")
-    if arguments.publish:
-        results.publish()
-    return exit_code
+    libraries = [LIBRARIES[name] for name in arguments.systems]
+    if arguments.checkout:
+        libraries.append(catalog.from_checkout(arguments.checkout))
+    results = Report({})
+    if libraries != list(LIBRARIES.values()):
+        results.objections.append("the pages need a run without --systems and --checkout")
+    return run(parts_with(libraries), arguments, results)
 
 
 if __name__ == "__main__":

@@ -13,13 +13,12 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import median
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 from benchmarks.driver import FOLLOWER_CPU, LEADER_CPU, P50, P99, RATE
 from benchmarks.peers.machine import BUILD
 from examples.support.children import TOP
 
-DOCUMENTS = (TOP / "README.md", TOP / "docs/explanation/performance.md")
 _BLOCK = re.compile(r"(<!-- benchmark: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 #: The titles of the loads.
@@ -27,9 +26,6 @@ WRITE = "write on the leader"
 SLOW_WRITE = "the same, slow disk"
 READ = "read on the leader"
 CLIENT_WRITE = "write of a client"
-CLIENT_READ = "read of a client"
-IMPORT = "import in batches of 500"
-PAGES = "read in pages of 1,000"
 #: Names of settings.
 FLUSH = "ms per flush"
 SLOW_FLUSH = "ms per slow flush"
@@ -49,6 +45,12 @@ class Sample:
 class Report:
     """The results of a run. `objections` are the reasons against publishing them."""
 
+    #: The pages with the marked blocks.
+    documents: ClassVar[Sequence[Path]] = (
+        TOP / "README.md",
+        TOP / "docs/explanation/performance.md",
+    )
+
     settings: dict[str, Any]
     samples: list[Sample] = field(default_factory=list)
     objections: list[str] = field(default_factory=list)
@@ -64,13 +66,12 @@ class Report:
 
     def blocks(self) -> dict[str, str]:
         """Return the generated texts by name."""
-        calls = (WRITE, SLOW_WRITE, READ, CLIENT_WRITE, CLIENT_READ)
+        calls = (WRITE, SLOW_WRITE, READ, CLIENT_WRITE)
         writes = (WRITE, CLIENT_WRITE)
         return {
             "rates": self._table("Per second", calls, RATE),
             "latency": self._table("p50 / p99, ms", writes, P50, P99),
             "cpu": self._table("Leader / follower, µs", writes, LEADER_CPU, FOLLOWER_CPU),
-            "records": self._table("Records per second", (IMPORT, PAGES), RATE),
             "method": self._method(),
         }
 
@@ -113,11 +114,11 @@ class Report:
         if self.objections:
             sys.exit("\n- ".join(["nothing was published:", *self.objections]))
 
-    def publish(self, documents: Sequence[Path] = DOCUMENTS) -> None:
+    def publish(self, documents: Sequence[Path] = ()) -> None:
         """Replace the marked blocks of the documents. Exit instead if there is an objection."""
         self.exit_on_objections()
         blocks = self.blocks()
-        for path in documents:
+        for path in documents or self.documents:
             text = path.read_text(encoding="utf-8")
             text = _BLOCK.sub(lambda match: f"{match[1]}\n{blocks[match[2]]}\n\n{match[3]}", text)
             path.write_text(text, encoding="utf-8")

@@ -14,8 +14,8 @@ from benchmarks.load import IN_FLIGHT
 from raftify.config.secret import generate_secret
 
 _SOURCES = Path(__file__).parent
-_PYTHON = (sys.executable, "-m")
-_WITH_SECRET = ("env", f"RAFTIFY_SECRET={generate_secret()}", *_PYTHON)
+PYTHON = (sys.executable, "-m")
+WITH_SECRET = ("env", f"RAFTIFY_SECRET={generate_secret()}", *PYTHON)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ LIBRARIES = {
     ),
     "pysyncobj": System(
         "PySyncObj, not synced",
-        Program((*_PYTHON, "benchmarks.systems.syncobj")),
+        Program((*PYTHON, "benchmarks.systems.syncobj")),
         package="pysyncobj",
         round_factor=4,
         skips_slow_disk=True,
@@ -64,39 +64,17 @@ LIBRARIES = {
 }
 SERVICE = System(
     "`RaftServiceClient.propose`",
-    Program((*_WITH_SECRET, "benchmarks.node")),
-    client=(*_WITH_SECRET, "benchmarks.node"),
+    Program((*WITH_SECRET, "benchmarks.node")),
+    client=(*WITH_SECRET, "benchmarks.node"),
     max_in_flight=64,
-)
-OBJECTS = System(
-    "`Client.call` (objects)",
-    Program((*_WITH_SECRET, "benchmarks.peers.clients", "node")),
-    client=(*_WITH_SECRET, "benchmarks.peers.clients", "client"),
-    max_in_flight=64,
-    needs_data=True,
 )
 ETCD = System(
     "etcd",
     Program(ports_per_node=2),
-    client=(*_PYTHON, "benchmarks.peers.clients", "etcd-client"),
+    client=(*PYTHON, "benchmarks.peers.clients"),
     folder="etcd",
     max_in_flight=64,
     needs_data=True,
-)
-SQLITE = System(
-    "SQLite",
-    Program((*_PYTHON, "addons.objects.benchmarks.peers.records", "sqlite")),
-    package="pydantic",
-    members=1,
-    max_in_flight=1,
-    round_factor=2,
-    needs_data=True,
-)
-RECORDS = replace(
-    SQLITE,
-    title="raftify",
-    program=Program((*_WITH_SECRET, "addons.objects.benchmarks.peers.records", "node")),
-    client=(*_WITH_SECRET, "addons.objects.benchmarks.peers.records", "client"),
 )
 
 

@@ -16,62 +16,39 @@ from benchmarks.process import ELECTION_TICK_VARIABLE
 from tests.support.programs import names_in, needs_proc, processes_of, program
 
 
-@pytest.fixture
-def stable_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set an election timeout of 5 s, because a benchmark fails after an election."""
-    monkeypatch.setenv(ELECTION_TICK_VARIABLE, "50")
-
-
-@pytest.mark.slow
-@pytest.mark.real
-@pytest.mark.timeout(120)
-@needs_proc
-@pytest.mark.usefixtures("stable_leader")
-async def test_the_comparison_skips_missing_peers_and_measures_both_layers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def count_samples(tmp_path: Path, module: str, *options: str) -> Counter[str]:
+    """Run a comparison without the other systems. Return the number of samples of each load."""
     # The compilers of the peers are not on this path.
     tools = tmp_path / "tools"
     tools.mkdir()
     (tools / "env").symlink_to("/usr/bin/env")
-    monkeypatch.setenv("PATH", str(tools))
+    # An election timeout of 5 s, because a benchmark fails after an election.
+    environment = {"PATH": str(tools), ELECTION_TICK_VARIABLE: "50"}
     async with program(
-        "-m", "benchmarks.peers", "--rounds", "1", "--seconds", "0.02", "--systems", "raftify",
+        "-m", module, "--rounds", "1", "--seconds", "0.02", *options,
         "--results", str(tmp_path / "results"), "--build-dir", str(tmp_path / "build"),
+        **environment,
     ) as bench:  # fmt: skip
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
     (name,) = names_in(tmp_path / "results")
     results = Report.read(tmp_path / "results" / name)
-    assert Counter(sample.load for sample in results.samples) == {
-        report.WRITE: 3,
-        report.READ: 3,
-        report.CLIENT_WRITE: 4,
-        report.CLIENT_READ: 2,
-        report.IMPORT: 2,
-        report.PAGES: 2,
-    }
     assert all(sample.values[RATE] > 0 for sample in results.samples)
     assert any("etcd" in objection for objection in results.objections)
     assert processes_of(tmp_path) == []
+    return Counter(sample.load for sample in results.samples)
 
 
-@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.timeout(120)
 @needs_proc
-async def test_the_pause_of_an_upgrade_is_measured(tmp_path: Path) -> None:
-    arguments = ("--records", "200", "--dir", str(tmp_path))
-    async with program("-m", "addons.objects.benchmarks.upgrades", *arguments) as bench:
-        output, _ = await bench.communicate()
-    assert bench.returncode == 0, output.decode()
-    assert b"200 records: writes paused" in output
-    assert names_in(tmp_path) == []
-    assert processes_of(tmp_path) == []
+async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
+    counts = await count_samples(tmp_path, "benchmarks.peers", "--systems", "raftify")
+    assert counts == {report.WRITE: 3, report.READ: 3, report.CLIENT_WRITE: 2}
 
 
 def test_the_pages_get_the_medians_of_a_run_without_objections(tmp_path: Path) -> None:
-    pages = [Path(shutil.copy(path, tmp_path)) for path in report.DOCUMENTS]
+    pages = [Path(shutil.copy(path, tmp_path)) for path in Report.documents]
     names = (RATE, P50, P99, LEADER_CPU, FOLLOWER_CPU)
     results = Report(
         describe_machine() | {"rounds": 3, "seconds": 1, report.FLUSH: 0.1},

@@ -26,7 +26,12 @@ async def test_a_lagging_follower_waits_for_all_writes(cluster: SimulatedCluster
     node.disk_latency = 0.5
     await leader.raft.propose(b"acknowledged")
     assert not tally(node).order
-    assert b"acknowledged" in (await read(node)).data
+    chunk = await read(node)
+    data = chunk.data
+    while not chunk.total_bytes:
+        chunk = await read(node, chunk.backup_id)
+        data += chunk.data
+    assert b"acknowledged" in data
 
 
 @pytest.mark.slow

@@ -15,15 +15,17 @@ from raftify_objects.state.transaction import DEFAULT_MAX_PROPOSAL_BYTES, DEFAUL
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
 
-#: These modules of layer 1 only define types and constants.
-ALLOWED = {
-    "raftify",
+#: A child loads only these small parts of the framework.
+ALLOWED = (
     "raftify.callers",
+    "raftify.concurrency",
+    "raftify.errors",
     "raftify.state_machine",
-    "raftify.wire",
-    "raftify.wire.problem",
-}
-LARGE = ("grpc", "google.protobuf", "raftify.cli", "raftify.core", "raftify")
+    "raftify.version",
+)
+#: These modules of a large part only define types and constants.
+ALLOWED_WIRE = {"raftify.wire", "raftify.wire.problem"}
+LARGE = ("grpc", "google.protobuf", "raftify.")
 
 
 @pytest.mark.real
@@ -43,12 +45,13 @@ async def test_the_children_of_serve_load_neither_grpc_nor_raft(tmp_path: Path) 
             of_queries = await client.read(Imports.of_queries)
     for modules in (of_commands, of_effects, of_queries):
         assert "addons.objects.tests.imports" in modules
-        assert {name for name in modules if name.startswith(LARGE)} - ALLOWED == set()
+        large = {name for name in modules if name.startswith(LARGE)} - ALLOWED_WIRE
+        assert {name for name in large if not name.startswith(ALLOWED)} == set()
 
 
 @pytest.mark.slow
 def test_dir_lists_the_names_that_are_not_imported_yet() -> None:
-    check = "import raftify; assert set(dir(raftify)) >= set(raftify.__all__)"
+    check = "import raftify_objects as package; assert set(dir(package)) >= set(package.__all__)"
     subprocess.run([sys.executable, "-c", check], check=True)
 
 

@@ -14,6 +14,7 @@ import pytest
 
 from raftify.errors import NodeStopped, Overloaded, StorageCorrupted, StorageError
 from raftify.testing.simulation.cluster import virtual_time
+from raftify_objects.host.extension import ObjectsExtension
 from raftify_objects.leader.clocks import MemberClocks
 from raftify_objects.leader.threads import Threads
 from raftify_objects.reads import (
@@ -47,7 +48,8 @@ class Store:
         self.replica, self.created = Replica(None), list[Thread]()
         self.replica.reset()
         self.threads = Threads(cast("Any", None), self._create, logging.getLogger("raftify"))
-        raft = Mock(state_machine=lambda: self.replica, extension=Mock(majority_clock=lambda: None))
+        extension = Mock(ObjectsExtension, calls=Mock(majority_clock=lambda: None))
+        raft = Mock(state_machine=lambda: self.replica, _extension=extension)
         clocks = MemberClocks(raft, lambda: (0.0, 0.0), 1.0)
         runners = runners or ThreadReadRunners(self.replica, self.threads)
         self.reads = Reads(self.replica, runners, clocks, self.threads.background)

@@ -62,7 +62,7 @@ async def test_a_service_receives_the_verified_caller(tmp_path: Path) -> None:
         # One of the two members forwards the requests.
         for name, address in addresses.items():
             callers.clear()
-            await rafts[name].extension.request(b"x")
+            await calls_of(rafts[name]).request(b"x")
             for settings in (client, admin):
                 await remote(address, settings).request(b"x", timeout=20, caller=forged)
             with pytest.raises(PermissionDenied):
@@ -144,6 +144,6 @@ async def test_a_session_belongs_to_the_name_in_the_certificate(tmp_path: Path, 
             await own.propose(call)
         assert own._id == session
         with pytest.raises(SessionExpired):
-            await (rafts[1].extension.request if kind == "objects" else rafts[1].propose)(
+            await (calls_of(rafts[1]).request if kind == "objects" else rafts[1].propose)(
                 REQUEST.pack(SESSION_PREFIX, session, 2, 0) + call
             )

@@ -35,7 +35,7 @@ from tests.support.ports import free_address
 
 
 def test_a_class_without_locks_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"derive it from `raftify\.Locks`"):
+    with pytest.raises(ConfigError, match="derive it from `Locks`"):
         Client(Bank, cluster="localhost:1").lock("a")
 
 

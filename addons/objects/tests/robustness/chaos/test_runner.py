@@ -10,7 +10,6 @@ from addons.objects.tests.robustness.chaos.__main__ import ObjectsSuite
 from tests.robustness.chaos.power.test_runner import check_power_cut_of_all_members
 
 
-@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.timeout(180)
 def test_acknowledged_commands_survive_a_power_cut_of_all_members(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Members of `raftify-cli serve` that run copies of `gate.py` and of raftify."""
+"""Members of `raftify-cli serve` that run copies of `gate.py` and of both packages."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import raftify
+import raftify_objects
 from addons.objects.tests.server.starts import gate
 from addons.objects.tests.server.starts.gate import Gate
 from raftify_objects import Client
@@ -25,8 +26,8 @@ from tests.support.programs import program, read_until
 _PROGRAM = """
 import runpy
 from raftify_objects.server import children
-from raftify.cluster import cluster_finder
-vars(cluster_finder).update(_LISTEN=0.5, _LISTEN_BEFORE_LEADING=0.1)
+from raftify.cluster import bootstrap
+vars(bootstrap).update(_LISTEN=0.5, _LISTEN_BEFORE_LEADING=0.1)
 vars(children).update(memory_limit=lambda: 512 << 20, _MAX_DELAY=0.25)
 runpy.run_module("raftify.cli.main", run_name="__main__")
 """
@@ -102,15 +103,16 @@ async def kill(*pids: int) -> None:
 
 @asynccontextmanager
 async def open_site(directory: Path, size: int = 1) -> AsyncIterator[Site]:
-    shutil.copytree(Path(raftify.__file__).parent, directory / "raftify")
+    for package in (raftify, raftify_objects):
+        shutil.copytree(package.__path__[0], directory / package.__name__)
     shutil.copy(gate.__file__, directory)
     (directory / "price").write_text("120")
     addresses = [free_address() for _ in range(size)]
     async with AsyncExitStack() as stack:
         members = {}
         for number, address in enumerate(addresses):
-            # `under` gives a new interpreter, which imports the copy of raftify. With the long
-            # election timeout, a busy machine does not change the leader.
+            # `under` gives a new interpreter, which imports the copies. With the long election
+            # timeout, a busy machine does not change the leader.
             serve = program(
                 "-c", _PROGRAM, "serve", "gate:Gate", "--setup=gate:set_up", f"--address={address}",
                 f"--cluster={','.join(addresses)}", f"--data-dir=data{number}", cwd=directory,

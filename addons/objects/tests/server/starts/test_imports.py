@@ -106,9 +106,7 @@ async def test_a_child_is_refused_if_a_file_is_replaced_during_its_import(site: 
     await site.recover()
 
 
-@pytest.mark.parametrize(
-    "file", ["raftify/__init__.py", "addons/objects/raftify_objects/server/child_main.py"]
-)
+@pytest.mark.parametrize("file", ["raftify/__init__.py", "raftify_objects/server/child_main.py"])
 async def test_no_child_starts_with_a_new_raftify(site: Site, file: str) -> None:
     spares = await site.spares()
     with site.replaced(file, "\n\n", "\n\n\n"):

@@ -1,0 +1,1 @@
+"""The comparison of replicated objects with other systems."""

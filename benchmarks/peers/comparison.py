@@ -1,0 +1,172 @@
+"""Run the parts of a comparison, and report the results. An add-on has its own parts."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from dataclasses import dataclass, replace
+from itertools import product
+from pathlib import Path
+
+from benchmarks.driver import RATE, RESULTS, Cluster, InvalidRun, Program
+from benchmarks.load import IN_FLIGHT
+from benchmarks.peers import report
+from benchmarks.peers.disk import flush_ms, slow_disk
+from benchmarks.peers.machine import describe_machine, objections, observe_machine
+from benchmarks.peers.report import Report, Sample
+from benchmarks.systems import catalog
+from benchmarks.systems.catalog import System, Unavailable
+from examples.support.children import TOP, ChildFailed
+
+_DELAY_MICROSECONDS = 1000
+#: Seconds for each measurement of the machine's speed. A run with very short rounds uses less.
+_SPEED_SECONDS = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """One kind of request, and the systems that get it, by the name of their row."""
+
+    title: str
+    command: str
+    rows: Mapping[str, System]
+
+
+#: The loads of each part, by its name. Only the systems of the first load are started.
+Parts = Mapping[str, list[Load]]
+#: The loads of a part, and the programs of its systems.
+Comparison = tuple[list[Load], dict[System, Program]]
+
+
+async def compare(
+    loads: Sequence[Load], programs: Mapping[System, Program], arguments: argparse.Namespace
+) -> list[Sample]:
+    """Start a cluster of each system, and measure each load on them in turn.
+
+    The rounds are short and alternate, because the speed of a machine changes within seconds.
+    """
+    samples = []
+    async with AsyncExitStack() as stack:
+        running = {}
+        for system, program in programs.items():
+            cluster = await stack.enter_async_context(
+                Cluster.open(program, arguments.results, system.members)
+            )
+            source = await cluster.start_client(*system.client) if system.client else cluster.leader
+            if system.needs_data:
+                await cluster.load(source, "write_data")
+            running[system] = cluster, source
+        for number, load, in_flight in product(range(arguments.rounds), loads, IN_FLIGHT):
+            rows = deque(load.rows.items())
+            rows.rotate(number)  # so that the position in a round favors no system
+            for row, system in rows:
+                if system in running and in_flight <= system.max_in_flight:
+                    cluster, source = running[system]
+                    seconds = system.round_factor * arguments.seconds
+                    values = await cluster.measure(source, load.command, in_flight, seconds)
+                    samples.append(Sample(load.title, row, in_flight, values))
+                    name = f"round {number + 1}, {load.title}, {in_flight} in flight, {row}"
+                    print(f"{name}: {values[RATE]:,.0f}", flush=True)
+    return samples
+
+
+def prepare(parts: Parts, arguments: argparse.Namespace, results: Report) -> list[Comparison]:
+    """Build the programs of the selected parts. Omit those that cannot run here."""
+    comparisons = []
+    for part in arguments.only:
+        loads = parts[part]
+        prefix: list[str] = []
+        programs = {}
+        with _skipping(f"the part {part}", results):
+            if part == "slow":
+                prefix = slow_disk(arguments.build_dir, _DELAY_MICROSECONDS)
+                results.settings[report.SLOW_FLUSH] = flush_ms(arguments.results, prefix)
+            for system in loads[0].rows.values():
+                with _skipping(system.title, results):
+                    program = catalog.program_of(system, arguments.build_dir)
+                    programs[system] = replace(program, command=(*prefix, *program.command))
+        comparisons.append((loads, programs))
+    return comparisons
+
+
+@contextmanager
+def _skipping(name: str, results: Report) -> Iterator[None]:
+    try:
+        yield
+    except Unavailable as error:
+        results.objections.append(f"skipped {name}: {error}")
+        print(results.objections[-1], flush=True)
+
+
+def absolute(path: str) -> Path:
+    return Path(path).resolve()
+
+
+def make_parser(package: str, description: str, parts: list[str]) -> argparse.ArgumentParser:
+    """Return the parser of the program `package`, with the options of each comparison."""
+    parser = argparse.ArgumentParser(
+        prog=f"python -m {package}",
+        description=description,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("--only", nargs="+", choices=parts, default=parts, help="measure only these parts")
+    add("--rounds", type=int, default=7, help="default: %(default)s")
+    add("--seconds", type=float, default=0.4, help="for each measurement (default: %(default)s)")
+    add(
+        "--build-dir", type=absolute, default=TOP / "build" / "peers", metavar="DIR",
+        help="for the built programs; delete one to build it again (default: build/peers)",
+    )  # fmt: skip
+    add(
+        "--results", type=absolute, default=RESULTS, metavar="DIR",
+        help="for the results and the data of the nodes (default: bench-results)",
+    )  # fmt: skip
+    add("--publish", action="store_true", help="write the tables into their pages")
+    return parser
+
+
+def parse(parser: argparse.ArgumentParser) -> argparse.Namespace:
+    arguments = parser.parse_args()
+    if arguments.rounds < 1 or not 0 < arguments.seconds <= 10:
+        parser.error("--rounds must be at least 1, and --seconds above 0 and at most 10")
+    return arguments
+
+
+def run(parts: Parts, arguments: argparse.Namespace, results: Report) -> int:
+    """Measure the selected parts, add them to `results`, and return the exit status."""
+    arguments.results.mkdir(parents=True, exist_ok=True)
+    # The nodes would inherit the secret of the user.
+    os.environ.pop("RAFTIFY_SECRET", None)
+    os.environ.pop("RAFTIFY_SECRET_FILE", None)
+    results.settings |= describe_machine() | {
+        "rounds": arguments.rounds,
+        "seconds": arguments.seconds,
+    }
+    results.settings[report.FLUSH] = flush_ms(arguments.results, [])
+    if arguments.only != list(parts):
+        results.objections.append("the pages need a run without --only")
+    comparisons = prepare(parts, arguments, results)
+    if arguments.publish:
+        results.exit_on_objections()
+    exit_code = 0
+    with observe_machine(results.settings, min(_SPEED_SECONDS, 8 * arguments.seconds)):
+        for loads, programs in comparisons:
+            try:
+                results.samples += asyncio.run(compare(loads, programs, arguments))
+            except (ChildFailed, InvalidRun) as error:
+                results.objections.append(f'the measurement of "{loads[0].title}" failed: {error}')
+                exit_code = 1
+    results.objections += objections(results.settings)
+    path = arguments.results / time.strftime("peers-%Y%m%d-%H%M%S.json")
+    results.save(path)
+    print("", *filter(None, results.blocks().values()), f"wrote {path}", sep="\n\n")
+    for objection in results.objections:
+        print(f"do not publish: {objection}")
+    if arguments.publish:
+        results.publish()
+    return exit_code
