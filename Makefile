@@ -34,7 +34,7 @@ endif
 .PHONY: help demo setup test lint fix docs protos generate clean sim chaos mutants fuzz soak bench
 
 help: ## show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-22s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # Daily work
 
@@ -77,12 +77,16 @@ generate: $(VENV)/.lint ## write the types of the blocking API, and the dashboar
 	$(RUN) scripts.generate.blocking_stub
 	$(RUN) scripts.generate.dashboard
 
-clean: ## remove .venv, the caches and the output of all targets
-	rm -rf $(VENV) .venv-protos build dist bench-results sim-results
+clean: ## remove the environments, the caches and the output of all targets
+	rm -rf $(VENV) .venv-* build dist bench-results sim-results
 	rm -rf .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Long runs
+
+# An add-on sets these programs for its own kinds and faults.
+SIMULATION = tests.robustness.simulation
+MUTATION = scripts.mutation.run
 
 KIND = full
 SEEDS = 100
@@ -90,17 +94,17 @@ SEED =
 sim: $(VENV)/.test ## simulate random faults; KIND=full SEEDS=100, or SEED=7 for one trace
 ifdef SEED
 	@mkdir -p sim-results
-	$(RUN) tests.robustness.simulation $(KIND) --seed $(SEED) \
+	$(RUN) $(SIMULATION) $(KIND) --seed $(SEED) \
 	  --trace sim-results/$(KIND)-$(SEED).txt --drawing sim-results/$(KIND)-$(SEED).html $(ARGS)
 else
-	$(RUN) tests.robustness.simulation $(KIND) --first $(FIRST_SEED) --seeds $(SEEDS) $(ARGS)
+	$(RUN) $(SIMULATION) $(KIND) --first $(FIRST_SEED) --seeds $(SEEDS) $(ARGS)
 endif
 
 chaos: $(VENV)/.integration ## inject faults into real processes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(ARGS)
 
 mutants: $(VENV)/.integration ## check that the tests and seeds find each deliberate fault
-	$(RUN) scripts.mutation.run $(ARGS)
+	$(RUN) $(MUTATION) $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## fuzz the decoders
 	$(RUN) tests.robustness.fuzz $(ARGS)
@@ -109,26 +113,25 @@ MINUTES = 60
 soak: $(VENV)/.integration ## search for bugs with new seeds; MINUTES=60
 	@scripts/soak.sh $(BIN)/python $(MINUTES) $(FIRST_SEED)
 
-NAME = peers
-bench: $(VENV)/.bench ## compare the speed with other systems; NAME=upgrades measures an upgrade
-	@$(RUN) benchmarks.$(NAME) $(ARGS)
+bench: $(VENV)/.bench ## compare the speed with other systems
+	@$(RUN) benchmarks.peers $(ARGS)
 
 # The release check and its parts
 
+RELEASE_PARTS = check-package check-versions check-tests check-operations mutants check-seeds \
+  check-chaos check-power check-files check-crashes check-attacks
 release-check: ## run `mutants` and each of the following parts, with logs in build/logs
-	@scripts/run_targets.sh check-package check-versions check-tests check-operations \
-	  mutants check-seeds check-chaos check-power check-files check-crashes check-bit-flips \
-	  check-attacks
+	@scripts/run_targets.sh $(RELEASE_PARTS)
 
-check-package: ## build the wheel, install it, and run the first program of the README
+check-package: ## build each wheel, install it, and run the first program of its README
 	PYTHON="$(PYTHON)" scripts/check_package.sh
 
-check-versions: build/oldest/.test build/newest/.test ## the fast tests with other versions
-	$(MAKE) test VENV=build/oldest
-	$(MAKE) test VENV=build/newest
+check-versions: build/raftify/oldest/.test build/raftify/newest/.test ## `test` with other versions
+	$(MAKE) test VENV=build/raftify/oldest
+	$(MAKE) test VENV=build/raftify/newest
 
 # One test at a time, because another one would delay its processes.
-check-tests: $(VENV)/.release build/oldest/.test build/newest/.test ## the `release` tests
+check-tests: $(VENV)/.release ## the `release` tests
 	$(RUN) pytest -o testpaths=tests -m release $(ARGS)
 
 check-operations: $(VENV)/.release ## the runbooks, the console and the files in deploy/
@@ -139,8 +142,6 @@ check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=focused SEEDS=300
 	$(MAKE) sim KIND=start SEEDS=200
 	$(MAKE) sim KIND=full SEEDS=100
-	$(MAKE) sim KIND=objects SEEDS=100
-	$(MAKE) sim KIND=releases SEEDS=60
 
 check-chaos: $(VENV)/.integration ## faults of processes, network and disks, with three nodes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) --sizes 3 --cycles 100 --power-rounds 0 $(ARGS)
@@ -153,10 +154,6 @@ check-files: $(VENV)/.test ## killed writers and damaged files of the log
 
 check-crashes: $(VENV)/.test ## a crash at each `await` of a simulated node
 	$(RUN) tests.testing.simulation.crash_sweep --first $(FIRST_SEED) --seeds 3 $(ARGS)
-
-check-bit-flips: $(VENV)/.test ## flipped bits in the records of a class
-	$(RUN) addons.objects.tests.robustness.bit_flips.survey --seed $(FIRST_SEED) \
-	  --stopped 600 --running 300 --real 10 $(ARGS)
 
 check-attacks: $(VENV)/.test ## invalid requests and floods on the port of a node
 	$(RUN) tests.robustness.attacks.port --seed $(FIRST_SEED) --minutes 10 $(ARGS)
@@ -175,15 +172,20 @@ $(VENV)/.package: pyproject.toml
 	@PYTHON="$(PYTHON)" scripts/install.sh $(VENV)
 	@touch $@
 
+# The environments of `check-versions`. An add-on extends PROJECTS and GROUPS for its own ones.
+PROJECTS = .
+GROUPS = --group test
+EDITABLE = $(addprefix --editable ,$(PROJECTS))
+
 # The lower bounds come in a second step, because no release of grpcio-tools accepts all of them.
-build/oldest/.test: pyproject.toml
-	uv venv --clear --python 3.11 build/oldest
-	uv pip install --quiet --python build/oldest --editable . --group test
-	uv pip install --python build/oldest --upgrade --resolution lowest-direct \
-	  --requirements pyproject.toml --all-extras
+build/%/oldest/.test: pyproject.toml
+	uv venv --clear --python 3.11 $(@D)
+	uv pip install --quiet --python $(@D) $(EDITABLE) $(GROUPS)
+	uv pip install --python $(@D) --upgrade --resolution lowest-direct $(EDITABLE) \
+	  $(PROJECTS:%=--requirements %/pyproject.toml) --all-extras
 	@touch $@
 
-build/newest/.test: pyproject.toml
-	uv venv --clear --python 3.14 build/newest
-	uv pip install --quiet --python build/newest --editable . --group test
+build/%/newest/.test: pyproject.toml
+	uv venv --clear --python 3.14 $(@D)
+	uv pip install --quiet --python $(@D) $(EDITABLE) $(GROUPS)
 	@touch $@

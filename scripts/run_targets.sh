@@ -18,7 +18,7 @@ for target in "$@"; do
     result=FAILED
     status=1
   fi
-  summary+=("$(printf '%-17s %s after %s' "$target" $result "$(tail -n 1 "$log")")")
+  summary+=("$(printf '%-24s %s after %s' "$target" $result "$(tail -n 1 "$log")")")
 done
 printf '%s\n' "" "${summary[@]}" "total: $((SECONDS / 60)) min $((SECONDS % 60)) s"
 exit $status

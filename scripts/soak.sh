@@ -2,6 +2,7 @@
 # scripts/soak.sh PYTHON MINUTES FIRST_SEED: the program of `make soak`. It repeats the list below
 # with new seeds, until the time is over or a run fails. It prints each command before it runs it.
 set -eu
+shopt -s nullglob
 cd "$(dirname "$0")/.."
 python=$1
 minutes=$2
@@ -24,17 +25,19 @@ run() {
 }
 
 for ((round = 0; SECONDS < 60 * minutes; round++)); do
-  for kind in core focused start full objects releases; do
+  for kind in core focused start full; do
     run 0 "$python" -m tests.robustness.simulation $kind --first $seed --seeds 20 --quiet
   done
   # Every tenth round adds the runs with real processes, which take much longer.
   if ((round % 10 == 0)); then
     run 10 "$python" -m tests.robustness.chaos --seed $seed --cycles 50 --power-rounds 0
-    run 13 "$python" -m addons.objects.tests.robustness.bugs
     run 4 env ATTACK_ROUNDS=200 "$python" -m pytest tests/robustness/attacks -m "" -k constant_memory
     run 11 "$python" -m tests.robustness.load.absent_members --minutes 10
     run 41 "$python" -m tests.robustness.load --minutes 40
   fi
+  for runs in addons/*/scripts/soak_round.sh; do
+    source "$runs"
+  done
   seed=$((seed + 20))
 done
 echo "soak: no run has failed"

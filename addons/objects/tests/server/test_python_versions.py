@@ -1,4 +1,4 @@
-"""Members with the oldest and the newest Python. `make check-tests` installs both."""
+"""Members with the oldest and the newest Python. `make check-tests-objects` installs both."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from addons.objects.tests.server.ledger import Ledger
 from addons.objects.tests.server.member import STABLE_LEADER
 from examples.support.children import TOP
 
-OLDEST_PYTHON = TOP / "build/oldest/bin/python"
-NEWEST_PYTHON = TOP / "build/newest/bin/python"
+OLDEST_PYTHON = TOP / "build/objects/oldest/bin/python"
+NEWEST_PYTHON = TOP / "build/objects/newest/bin/python"
 
 
 @pytest.mark.real
