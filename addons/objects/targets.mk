@@ -23,6 +23,7 @@ lint-objects: $(OBJECTS_VENV)/.lint ## check the imports and the types of that a
 generate: generate-objects
 generate-objects: $(OBJECTS_VENV)/.lint
 	$(RUN) scripts.generate.blocking_stub raftify_objects.blocking
+	$(RUN) addons.objects.scripts.dashboard
 
 # Long runs. `sim` gains two kinds, and `mutants` and `soak` cover both distributions.
 

@@ -44,7 +44,8 @@ groups:
         annotations:
           summary: The leader changes often
           description: Check the network, the disks and the duration of snapshots, or increase the election timeout.
-      # Other alerts cover the excluded kinds. One absent member is not critical.
+      # Other alerts cover the excluded kinds, the last one in the rules of the add-on. One absent
+      # member is not critical.
       - alert: RaftifyNodeProblem
         expr: raftify_problem{kind!~"leader|silent_member|pause_of_jobs"} == 1
         for: 2m
@@ -130,31 +131,3 @@ groups:
         annotations:
           summary: The certificate expires within 14 days, or has expired
           description: Renew the certificate of the node or of its authority.
-      - alert: RaftifyJobsPaused
-        expr: max by (job, cluster_id) (raftify_jobs_paused) == 1
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: No timer, periodic command or effect runs, because all jobs are paused
-          description: Unless this is a drill or a repair, run raftify-cli jobs resume.
-      - alert: RaftifyFunctionPaused
-        expr: max by (job, cluster_id, function) (raftify_jobs_function_paused) == 1
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: The jobs of a command or an effect are paused
-          description: Run raftify-cli status, correct the function, and resume or drop its jobs.
-      - alert: RaftifyDeadLetters
-        expr: max by (job, cluster_id) (raftify_jobs_dead) > 0
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: Jobs have failed, and wait for an operator
-          description: Run raftify-cli jobs list, correct the cause, and retry or drop them.
-      - alert: RaftifyJobsLate
-        expr: max by (job, cluster_id) (raftify_jobs_late * (1 - raftify_jobs_paused)) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: Jobs are due and do not start
-          description: Check the load of the leader, and the concurrency of the effects.

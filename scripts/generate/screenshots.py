@@ -20,10 +20,8 @@ from rich.console import Console
 from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
-from addons.objects.tests.support.states import Bank
-from raftify import Config, TlsConfig, create_client
+from raftify import Config, RaftServiceClient, TlsConfig, create_client
 from raftify.transport.connection.authority import Authority
-from raftify_objects import Client
 from tests.external.operations.browser import open_page
 from tests.support.cli_process import Servers
 from tests.support.programs import read_until
@@ -33,10 +31,10 @@ TERMINAL = """<pre style="display: inline-block; padding: 20px 24px; border-radi
 font: 14px/1.5 monospace; color: #e8edf6; background: #161c28">{code}</pre>"""
 
 
-async def write(client: Client[Bank], seconds: float) -> None:
+async def write(client: RaftServiceClient, seconds: float) -> None:
     end = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < end:
-        await asyncio.gather(*(client.call(Bank.deposit, f"a{i}", 1) for i in range(100)))
+        await asyncio.gather(*(client.propose(b"%d" % i) for i in range(100)))
 
 
 async def picture_of_status(page: Page, output: bytes) -> None:
@@ -84,7 +82,7 @@ async def main(directory: Path) -> None:
                 await read_until(servers.nodes[address], " serves ")
         _, url = await servers.console(f"--certs={viewer}", "--timeout=2")
         await page.goto(url)
-        client = await stack.enter_async_context(Client(Bank, cluster=addresses, config=config))
+        client = await stack.enter_async_context(create_client(addresses, config=config))
         for address in addresses:
             await write(client, 6)
             async with create_client(address, config=config) as node:

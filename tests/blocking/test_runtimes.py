@@ -18,7 +18,7 @@ import pytest
 
 from raftify import blocking
 from raftify.concurrency.subprocesses import subprocess_environment
-from tests.blocking.board import Board
+from tests.support.machines import PlainTally
 from tests.support.ports import free_address
 from tests.support.programs import output_of
 
@@ -26,17 +26,19 @@ pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 MODULE = """
 import os, sys, threading
-from raftify import Config, blocking, errors
-from tests.blocking.board import Board
+from raftify import blocking, errors
+from tests.support.machines import PlainTally
 
-CONFIG = Config(proposal_timeout=30)
-client = blocking.Client(Board, cluster=ADDRESS, config=CONFIG)
-lock = client.lock(NAME)
+def connect(address=ADDRESS, timeout=30):
+    return blocking.create_client(address, timeout=timeout)
+
+client = connect()
 
 def add():
-    with lock:
-        client.call(Board.set, NAME, count := client.read(Board.get, NAME) + 1)
-    return count
+    return int(client.propose(NAME.encode()).split(b":")[1])
+
+def new_node(address):
+    return blocking.Raft.open(PlainTally(), address=address, cluster=address, data_dir="data")
 """
 
 
@@ -57,27 +59,26 @@ def running(directory: Path, *arguments: str, **options: Any) -> Iterator[Popen[
 
 
 @pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def raft(tmp_path_factory: pytest.TempPathFactory) -> Iterator[blocking.Raft[PlainTally]]:
     me = free_address()
-    with blocking.Node(Board, address=me, cluster=me, data_dir=tmp_path_factory.mktemp("data")):
-        yield me
+    directory = tmp_path_factory.mktemp("data")
+    with blocking.Raft.open(PlainTally(), address=me, cluster=me, data_dir=directory) as node:
+        yield node
 
 
 @pytest.fixture
-def module(address: str, tmp_path: Path) -> str:
+def module(raft: blocking.Raft[PlainTally], tmp_path: Path) -> str:
+    address = str(raft.inspect().address)
     return f"ADDRESS, NAME = {address!r}, {tmp_path.name!r}{MODULE}"
 
 
 def test_an_unused_client_connects_in_each_process(tmp_path: Path, module: str) -> None:
     program = """
         assert threading.active_count() == 1
-        with blocking.Client(Board, cluster=ADDRESS, config=CONFIG) as separate:
-            changes = separate.watch()
-            separate.call(Board.set, NAME, 10)
-            next(changes)
+        with connect() as separate:
+            separate.propose(NAME.encode())
         for _ in range(2):
             if not os.fork():
-                threading.Thread(target=list, args=[client.watch()], daemon=True).start()
                 add()
                 sys.exit()
         print(os.wait()[1], os.wait()[1], add())
@@ -88,15 +89,15 @@ def test_an_unused_client_connects_in_each_process(tmp_path: Path, module: str) 
         except errors.TransportError:
             print("closed")
     """
-    assert output_of(tmp_path, module, program) == ["0 0 13", "14", "closed"]
+    assert output_of(tmp_path, module, program) == ["0 0 4", "5", "closed"]
 
 
 def test_a_fork_waits_for_the_shutdown_of_grpc(tmp_path: Path, module: str) -> None:
     """Usually, the shutdown takes a millisecond. Here, another channel delays it."""
     program = """
         import grpc
-        with blocking.Client(Board, cluster=ADDRESS, config=CONFIG) as separate:
-            separate.call(Board.set, NAME, 10)
+        with connect() as separate:
+            separate.propose(NAME.encode())
             others = [grpc.insecure_channel(ADDRESS)]
         threading.Timer(0.3, lambda: others.pop().close()).start()
         if not os.fork():
@@ -104,7 +105,7 @@ def test_a_fork_waits_for_the_shutdown_of_grpc(tmp_path: Path, module: str) -> N
             os._exit(0)
         os.wait()
     """
-    assert output_of(tmp_path, module, program) == ["11"]
+    assert output_of(tmp_path, module, program) == ["2"]
 
 
 @pytest.fixture(scope="module")
@@ -126,8 +127,8 @@ EXPORTER = """
     exporter.export([])
 """
 EARLY_CALL = """
-    with blocking.Client(Board, cluster=ADDRESS, config=CONFIG) as separate:
-        separate.call(Board.set, NAME, 0)
+    with connect() as separate:
+        separate.metrics()
 """
 
 
@@ -175,7 +176,7 @@ def test_a_child_without_the_threads_of_grpc_gets_an_error(
         while not _core_threads():
             time.sleep(0.01)
         if not os.fork():
-            node = blocking.Node(Board, address=ADDRESS, cluster=ADDRESS, data_dir="data")
+            node = new_node(ADDRESS)
             for use in (add, node.__enter__):
                 try:
                     use()
@@ -190,14 +191,14 @@ def test_a_child_without_the_threads_of_grpc_gets_an_error(
 
 def test_a_fork_before_the_first_use_of_a_lazy_name_is_checked() -> None:
     program = """
-        import asyncio, grpc, os, raftify, raftify_objects
+        import asyncio, grpc, os, raftify
         async def open_channel():
             return grpc.aio.insecure_channel("127.0.0.1:7171")
         other = asyncio.run(open_channel())
         if not os.fork():
             from raftify import blocking
             try:
-                blocking.Client(raftify_objects.Locks, cluster="127.0.0.1:7171").__enter__()
+                blocking.create_client("127.0.0.1:7171").__enter__()
             except raftify.ConfigError as error:
                 print(error, flush=True)
             os._exit(0)
@@ -227,42 +228,11 @@ def test_threads_of_grpc_that_end_during_the_fork_are_no_error(tmp_path: Path) -
     assert output_of(tmp_path, program) == ["0"]
 
 
-def test_an_effect_in_a_child_process_uses_grpc(
-    tmp_path: Path, module: str, collector: str
-) -> None:
-    """The module of the class opens a gRPC channel during its import."""
-    reports = """
-        from raftify_objects import State, command, context, effect
-
-        @effect(attempts=1)
-        def report() -> None:
-            client.call(Board.set, exporter.export([]).name, 1)
-
-        class Reports(State):
-            @command
-            def start(self) -> None:
-                context().schedule(None, report)
-    """
-    source = module + dedent(EXPORTER.format(collector=collector)) + dedent(reports)
-    (tmp_path / "reports.py").write_text(source)
-    me = free_address()
-    serve = ("serve", "reports:Reports", f"--address={me}", f"--cluster={me}", "--data-dir=data")
-    program = f"""
-        from reports import *
-        with blocking.Client(Reports, cluster={me!r}, config=CONFIG) as reports:
-            changes = client.watch(lambda board: board.numbers)
-            reports.call(Reports.start)
-            print(*dict(next(changes).records(lambda board: board.numbers)))
-    """
-    with running(tmp_path, "raftify.cli.main", *serve):
-        assert output_of(tmp_path, program) == ["SUCCESS"]
-
-
 def test_a_used_client_raises_after_a_fork(tmp_path: Path, module: str) -> None:
     program = """
         add()
         if not os.fork():
-            for use in (add, lambda: client.read(Board.get, NAME), client.watch):
+            for use in (add, lambda: client.query(b""), client.metrics):
                 try:
                     use()
                 except errors.ConfigError as error:
@@ -271,30 +241,6 @@ def test_a_used_client_raises_after_a_fork(tmp_path: Path, module: str) -> None:
         print(os.wait()[1], add())
     """
     assert output_of(tmp_path, module, program) == ["True", "True", "True", "0 2"]
-
-
-def test_the_exit_waits_for_the_withdrawal_of_a_request(
-    tmp_path: Path, address: str, module: str
-) -> None:
-    program = """
-        import asyncio, signal
-        from raftify_objects.api.caller import StateCaller
-
-        async def slow_call(caller, command, *args, call=StateCaller.call):
-            result = await call(caller, command, *args)
-            if command.__name__ == "raftify_request_lock":
-                os.kill(os.getpid(), signal.SIGTERM)
-                await asyncio.sleep(0.5)
-            return result
-
-        StateCaller.call = slow_call
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
-        with client.lock(NAME, ttl=600):
-            print("not interrupted")
-    """
-    assert output_of(tmp_path, module, program) == []
-    with blocking.Client(Board, cluster=address) as client:
-        assert tmp_path.name not in [holder.name for holder in client.read(Board.lock_holders)]
 
 
 FLASK = """
@@ -339,7 +285,9 @@ def test_gunicorn_with_preload(
 
 
 @pytest.mark.release
-def test_a_celery_worker_with_prefork(tmp_path: Path, address: str, module: str) -> None:
+def test_a_celery_worker_with_prefork(
+    tmp_path: Path, raft: blocking.Raft[PlainTally], module: str
+) -> None:
     app = """
         import celery
         app = celery.Celery(broker="filesystem://")
@@ -353,18 +301,15 @@ def test_a_celery_worker_with_prefork(tmp_path: Path, address: str, module: str)
     (tmp_path / "tasks.py").write_text(module + dedent(app))
     output_of(tmp_path, "import tasks\nfor _ in range(3): tasks.work.delay()")
     options = "--concurrency=2", "--max-tasks-per-child=1", "--without-mingle", "--without-gossip"
-    with blocking.Client(Board, cluster=address) as client:
-        changes = client.watch(lambda board: board.numbers, key=tmp_path.name)
-        with running(tmp_path, "celery", "-A", "tasks", "worker", "--pool=prefork", *options):
-            for count in (1, 2, 3):
-                records = next(changes).records(lambda board: board.numbers)
-                assert dict(records) == {tmp_path.name: count}
+    with running(tmp_path, "celery", "-A", "tasks", "worker", "--pool=prefork", *options):
+        for _ in raft.watch():
+            if raft.read(lambda tally: tally.counts[tmp_path.name]) == 3:
+                break
 
 
 NODE = """
     try:
-        me = "127.0.0.1:7171"
-        with blocking.Node(Board, address=me, cluster=me, data_dir="data"):
+        with new_node("127.0.0.1:7171"):
             pass
     except errors.ConfigError as error:
         print(error)
@@ -380,29 +325,20 @@ def test_gevent(tmp_path: Path, module: str, is_patched_first: bool) -> None:
         jobs = gevent.joinall([gevent.spawn(add) for _ in range(10)], raise_error=True)
         print(sorted(job.value for job in jobs) == [*range(1, 11)])
 
-        other = client.lock(NAME)
-        gevent.spawn(other.__enter__).get()
-        with gevent.Timeout(0.05, False), lock:
-            print("not interrupted")
-
-        gevent.spawn_later(0.05, other.__exit__, None, None, None)  # it must run while `add` waits
-        print(add())
-
-        with lock as lease:
-            waiter = gevent.spawn(lease.lost.wait)
-            gevent.sleep(0)
-        print(waiter.get(timeout=30))
+        other = gevent.spawn(lambda: True)  # it must run while `add` waits
+        add()
+        print(other.value)
 
         with socket.create_server(("127.0.0.1", 0)) as silent:
             try:
                 name = f"localhost:{silent.getsockname()[1]}"
-                blocking.Client(Board, cluster=name).with_options(timeout=0.2).read(Board.get, NAME)
+                connect(name, timeout=0.2).query(b"")
             except errors.NoLeader:
                 print("timeout")
     """
     start = (patch, module) if is_patched_first else (module, patch)
     *lines, refusal = output_of(tmp_path, *start, program, NODE)
-    assert lines == ["True", "11", "True", "timeout"]
+    assert lines == ["True", "True", "timeout"]
     assert refusal.startswith("a node cannot run in a process that gevent has patched")
 
 

@@ -38,7 +38,6 @@ from raftify.storage.history.backup_file import (
     read_backup,
 )
 from raftify.wire.records import BackupChunk
-from raftify_objects.store.replica import Replica
 from tests.cli.log_directories import sample
 from tests.support.storage.lmdb_layout import flip_at
 
@@ -259,8 +258,7 @@ def test_a_compressed_backup_is_not_reported_as_damaged(
 ) -> None:
     file.write_bytes(data)
     assert (main(["verify", str(file)]), restore(file, file.parent / "data")) == (2, 2)
-    assert main(["jobs", "list", str(file)]) == 2
-    assert capsys.readouterr().err.count(f"compressed with {program}: unpack it first") == 3
+    assert capsys.readouterr().err.count(f"compressed with {program}: unpack it first") == 2
 
 
 def test_verify_does_not_read_standard_input(capsys: Capture) -> None:
@@ -500,25 +498,11 @@ def test_a_partial_write_to_standard_output_is_continued(
     assert capsysbinary.readouterr().out == sample()
 
 
-@pytest.mark.parametrize("command", ["jobs list", "describe tables", "describe records --table=t"])
-def test_a_relative_path_is_not_taken_as_a_host(
-    tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch, command: str
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("data").mkdir()
-    assert main([*command.split(), "data", "--timeout=0.1"]) == 2
-    assert "is not a log directory" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("damaged", ["records/*.mdb", "records/CLEAN", "snapshots/*", "log.mdb"])
+@pytest.mark.parametrize("damaged", ["snapshots/*", "log.mdb"])
 def test_verify_checks_a_data_directory(file: Path, damaged: str, capsys: Capture) -> None:
     directory = file.parent / "data"
     assert restore(file, directory) == 0
-    replica = Replica(directory)
-    replica.reset()
-    assert main(["verify", str(directory)]) == 0
-    assert "only after a clean stop" in capsys.readouterr().out
-    replica.close(b"checkpoint")
+    capsys.readouterr()
     assert main(["verify", str(directory)]) == 0
     assert capsys.readouterr().out == f"{directory} is valid\n"
     [path] = directory.glob(damaged)

@@ -24,12 +24,12 @@ MACHINE = "tests.support.machines:Tally"
 
 def test_all_metrics_are_printed() -> None:
     problem, output = {"kind": "disk", "text": "slow disk", "seconds": 1}, io.StringIO()
-    counts = {f"jobs_function_paused/crash/{'x' * 100}": 4711, "jobs_dead": 0}
+    counts = {f"long/name/{'x' * 100}": 4711, "unused": 0}
     metrics = report(1, peers=progress(2), problems=[problem], counts=counts)
     show_metrics(Console(file=output, width=80, color_system=None), metrics)
     text = output.getvalue()
     names = {field.name for field in dataclasses.fields(Metrics)} - {"membership", "peers"}
-    words = *names, "slow disk", "Replication progress", "paused/crash/x", "4711", "jobs_dead"
+    words = *names, "slow disk", "Replication progress", "long/name/x", "4711", "unused"
     assert not [word for word in words if word not in text]
     assert max(map(len, text.splitlines())) <= 80
 

@@ -66,27 +66,30 @@ def test_repeated_warnings_are_counted(log: Log) -> None:
     ]
 
 
+TELEMETRY = (
+    "import logging.config\n"
+    "def setup():\n"
+    "    handlers = {'out': {'class': 'logging.StreamHandler', 'stream': 'ext://sys.stdout'}}\n"
+    "    root = {'handlers': ['out']}\n"
+    "    logging.config.dictConfig({'version': 1, 'handlers': handlers, 'root': root})\n"
+)
+
+
 @pytest.mark.slow
 @pytest.mark.real
 def test_a_setup_with_dict_config_keeps_the_log_of_the_member(tmp_path: Path) -> None:
-    (tmp_path / "telemetry.py").write_text(
-        "import logging.config\n"
-        "def setup():\n"
-        "    handlers = {'out': {'class': 'logging.StreamHandler', 'stream': 'ext://sys.stdout'}}\n"
-        "    root = {'handlers': ['out']}\n"
-        "    logging.config.dictConfig({'version': 1, 'handlers': handlers, 'root': root})\n"
-    )
+    (tmp_path / "telemetry.py").write_text(TELEMETRY)
     source = """
         import logging
 
         from raftify.cli.serve import set_up_logs
-        from raftify_objects.failures import log_failure
 
+        own = logging.getLogger("raftify")
         logger = logging.getLogger("shop")
         set_up_logs("telemetry:setup", "INFO", as_json=False)
         logger.info("sold out")
-        log_failure("Shop.buy", KeyError("tea"))
+        own.warning("lost leader 2")
     """
     output = output_of(tmp_path, source)
-    assert "Shop.buy raised KeyError: 'tea'" in output
+    assert "lost leader 2" in output
     assert "sold out" in output

@@ -22,18 +22,19 @@ from tests.support.programs import output_of, program, read_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="simulates the other systems")
 
-PRETEND = "from tests import other_systems; other_systems.pretend({!r})\n"
-PROGRAM = """
+PRETEND = "from tests.cli import other_systems; other_systems.pretend({!r})\n"
+START = """
 import contextlib, importlib, io, logging, os, pkgutil
 import raftify
-import raftify_objects
 from raftify import blocking, errors
 from raftify.cli.main import main
-from addons.objects.tests.support.states import Bank
 
-for module in pkgutil.walk_packages(raftify.__path__, "raftify."):
-    if not module.name.endswith("__main__"):
-        importlib.import_module(module.name)
+def import_all(package):
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        if not module.name.endswith("__main__"):
+            importlib.import_module(module.name)
+
+import_all(raftify)
 raftify.cluster.bootstrap._LISTEN = 0.15  # a faster start
 logging.disable(logging.WARNING)  # a busy machine causes warnings
 
@@ -45,18 +46,25 @@ def cli(command):
 
 ME = "127.0.0.1:7171"
 OPTIONS = dict(address=ME, cluster=ME)
+"""
+MACHINE = """
+from tests.support.machines import Tally
+
+def open_node():
+    return blocking.Raft.open(Tally(), data_dir="bank", **OPTIONS)
+
+def write(node):
+    return node.propose(b"a").decode()
+"""
+COMMANDS = """
 for _ in range(2):
-    with blocking.Node(Bank, data_dir="bank", **OPTIONS) as node:
-        print(node.call(Bank.deposit, "ann", 5))
+    with open_node() as node:
+        print(write(node))
         cli(f"backup {ME} saved")
         assert cli(f"backup {ME} -")[:8] == open("saved", "rb").read(8)
 cli("describe metadata bank")
 cli("set-aside bank")
 cli("certs init --dir certs")
-
-with blocking.Node(raftify_objects.Locks, data_dir="locks", **OPTIONS):
-    with blocking.Client(raftify_objects.Locks, cluster=ME) as client, client.lock("report") as lease:
-        print(lease.lost.is_set())
 """
 SYNCED = """
 for path in other_systems.synced:
@@ -71,27 +79,21 @@ def module_on(system: str, module: str, *arguments: str) -> AbstractAsyncContext
 
 
 @pytest.mark.slow
-def test_nodes_locks_and_commands_on_windows(tmp_path: Path) -> None:
-    results = output_of(tmp_path, PRETEND.format("win32"), PROGRAM)
-    assert results == ["5", "10", "False"]
+def test_nodes_and_commands_on_windows(tmp_path: Path) -> None:
+    results = output_of(tmp_path, PRETEND.format("win32"), START, MACHINE, COMMANDS)
+    assert results == ["a:1", "a:2"]
 
 
 @pytest.mark.slow
 def test_each_sync_flushes_the_cache_of_the_drive_on_macos(tmp_path: Path) -> None:
-    lines = output_of(tmp_path, PRETEND.format("darwin"), PROGRAM, SYNCED)
-    assert lines[:3] == ["5", "10", "False"]
+    lines = output_of(tmp_path, PRETEND.format("darwin"), START, MACHINE, COMMANDS, SYNCED)
+    assert lines[:2] == ["a:1", "a:2"]
     assert {".", "bank", "bank/log.tail", "bank/ORIGIN.new"} <= {*lines}
 
 
-@pytest.mark.slow
-async def test_servers_on_windows_start_and_stop(tmp_path: Path) -> None:
+async def start_and_stop_servers_on_windows(tmp_path: Path, served: str) -> None:
     address, cli = free_address(), "raftify.cli.main"
-    serve = (
-        "serve",
-        "addons.objects.tests.support.states:Bank",
-        f"--data-dir={tmp_path}",
-        f"--cluster={address}",
-    )
+    serve = ("serve", served, f"--data-dir={tmp_path}", f"--cluster={address}")
     async with (
         module_on("win32", cli, *serve, f"--address={address}") as server,
         module_on("win32", cli, "console", address, f"--listen={free_address()}") as console,
@@ -100,6 +102,11 @@ async def test_servers_on_windows_start_and_stop(tmp_path: Path) -> None:
             await read_until(process, text)
             process.send_signal(signal.SIGINT)
             assert await process.wait() == 0
+
+
+@pytest.mark.slow
+async def test_servers_on_windows_start_and_stop(tmp_path: Path) -> None:
+    await start_and_stop_servers_on_windows(tmp_path, "tests.support.machines:Tally")
 
 
 @pytest.mark.slow

@@ -29,8 +29,6 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("status c,[::1],d:1", {"addresses": ["c:7171", "[::1]:7171", "d:1"]}),
         ("status 7171", {"addresses": ["7171"]}),
         ("describe node c", {"addresses": ["c:7171"]}),
-        ("describe tables c", {"addresses": ["c:7171"]}),
-        ("describe tables .", {"addresses": ["."]}),
         ("backup c file", {"addresses": ["c:7171"]}),
         ("member remove 10.0.0.1 -- x y", {"addresses": ["10.0.0.1:7171"], "ids": ["x", "y"]}),
         ("member promote c,d x", {"addresses": ["c:7171", "d:7171"], "ids": ["x"]}),
@@ -58,13 +56,6 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("member change c:1 -- 2 3", {"addresses": ["c:1"]}),
         ("member change c:1,d:1 2 3", {"addresses": ["c:1", "d:1"]}),
         ("member can-stop c:1 -- 2", {"addresses": ["c:1"], "names": ["2"]}),
-        ("jobs retry mail:17", {"names": ["mail:17"]}),
-        ("jobs drop --json -- mail:17", {"names": ["mail:17"]}),
-        ("jobs drop c:1 -- mail:17", {"addresses": ["c:1"], "names": ["mail:17"]}),
-        ("jobs retry c:1 -- mail-17", {"addresses": ["c:1"], "names": ["mail-17"]}),
-        ("jobs drop -- --json", {"names": ["--json"]}),
-        ("jobs retry --all c:1", {"addresses": ["c:1"], "names": []}),
-        ("jobs drop c:1 --function=mail", {"addresses": ["c:1"], "names": []}),
         ("describe node", {"addresses": ["a:1"]}),
     ],
 )
@@ -118,15 +109,12 @@ def test_an_invalid_address_is_not_a_name(command: str, capsys: pytest.CaptureFi
         ("member demote a:1 3", "a member"),
         ("member block a:1 beta", "a machine"),
         ("member unblock a:1 beta", "a machine"),
-        ("jobs retry mail:17 mail-18", "a job"),
-        ("jobs drop mail:17 mail-18", "a job"),
         ("member remove a:1", "a member"),
         ("member promote a:1 b:1", "a member"),
         ("member demote a:1 b:1", "a member"),
         ("member block a:1 b:1", "a machine"),
         ("transfer a:1", "the new leader"),
         ("transfer 10.0.0.1 --timeout 3", "the new leader"),
-        ("jobs drop mail:17 mail:18", "a job"),
     ],
 )
 def test_a_name_that_can_be_the_address_is_refused(
@@ -144,7 +132,6 @@ def test_a_name_that_can_be_the_address_is_refused(
         "member block a:1 -- beta --cluster-id bank",
         "member remove a:1 -- --force 3",
         "member can-stop a:1,b:1 -- b --wait 5",
-        "jobs drop a:1 -- mail-17 --cluster-id=bank",
     ],
 )
 def test_an_option_among_the_names_is_refused(

@@ -46,15 +46,6 @@ def log(i: int, **changes: Any) -> LogSummary:
 HEALTHY = node(1) | node(2) | node(3)
 
 
-def with_version(i: int, version: int) -> Nodes:
-    """Return a member of a cluster whose data has version 1. Each other version is refused."""
-    counts = {"data_version": 1, "release_version": version}
-    return node(i, counts=counts, problems=[] if version == 1 else [event("shape", 1)])
-
-
-REFUSED = with_version(1, 2) | with_version(2, 2) | with_version(3, 2)
-
-
 @pytest.fixture
 def run(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -102,14 +93,14 @@ def run(
         (HEALTHY | node(1, last_contact_seconds={3: 60}), "b", "c has no contact"),
         (HEALTHY | node(3, running_state="stopping"), "b", "c is stopping"),
         (HEALTHY | node(3, problems=[event("disk", 20)]), "b", "c has a problem with its disk"),
-        (HEALTHY | node(3, problems=[event("shape", 1)]), "b", "c has a problem with its release"),
-        (REFUSED, "b", ""),
-        (REFUSED | with_version(1, 1), "b", ""),
-        (REFUSED | with_version(1, 1), "a", "b has a problem with its release"),
-        (with_version(1, 2) | with_version(2, 2), "b", "c does not answer"),
         (HEALTHY | node(1, degraded=[HANGING]), "b", "c has a problem with its disk"),
         (HEALTHY | node(3, degraded=[STUCK]), "b", "c has a problem with its state machine"),
         (HEALTHY | node(1, degraded=[HANGING]), "c", ""),
+        (HEALTHY | node(3, problems=[event("program", 1)]), "b", "a problem with its program"),
+        (HEALTHY | node(3, problems=[event("novelty", 1)]), "b", "a problem with its novelty"),
+        (HEALTHY | node(3, problems=[event("novelty", 1)]), "c", ""),
+        (HEALTHY | node(3, problems=[event("novelty", 1, is_warning=True)]), "b", ""),
+        (node(1, problems=[event("silent member", 9, node_id=3)]) | node(2), "c", ""),
         (HEALTHY | node(1, membership=MEMBERS | {"voters": [1, 2]}), "b", "2 voters are needed"),
         (HEALTHY | node(1, membership=MEMBERS | {"voters_outgoing": [2]}), "b", "not finished"),
     ],
@@ -124,7 +115,6 @@ def test_can_stop(run: Run, nodes: Nodes, names: str, message: str) -> None:
     ("changed", "warning"),
     [
         (node(1, degraded=[degraded("event loop", 3)]), "c is starved"),
-        (node(3, problems=[event("thread", 3)]), "c has stuck threads"),
     ],
 )
 def test_can_stop_warns_of_a_slow_voter_that_remains(

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import logging
 import signal
-import subprocess
 import sys
 from datetime import datetime
 from pathlib import Path
@@ -13,7 +11,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from addons.objects.tests.support.states import Bank
 from raftify import create_client
 from raftify.cli.format import import_callable
 from raftify.cli.main import main
@@ -25,55 +22,41 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.storage import LogReader
-from raftify_objects import Client, State, command
 from tests.support.cli_process import CliProcess
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
 
 pytestmark = pytest.mark.real
-BANK = "addons.objects.tests.support.states:Bank"
-
-
-class Talker(State):
-    count: int = 0
-
-    @command
-    def talk(self) -> None:
-        logging.getLogger("talker").info("from the child")
+TALLY = "tests.support.machines:Tally"
 
 
 async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess) -> None:
     address, data, config = free_address(), tmp_path / "data", tmp_path / "raftify.toml"
     config.write_text('cluster_id = "bank"\ntick_interval = -1')
     serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={data}")
-    (joining := tmp_path / "joining.toml").write_text('cluster_id = "bank"')
     async with program(
-        "-m", "raftify.cli.main", *serve, BANK, f"--config={config}", "--name=alpha",
+        "-m", "raftify.cli.main", *serve, TALLY, f"--config={config}", "--name=alpha",
         RAFTIFY_TICK_INTERVAL="0.01",
     ) as server:  # fmt: skip
-        assert "became leader" in await read_until(server, f"alpha (node 1) serves {BANK} at ")
+        assert "became leader" in await read_until(server, f"alpha (node 1) serves {TALLY} at ")
         server.send_signal(signal.SIGUSR1)
         await read_until(server, " in _serve")
-        async with Client(Bank, cluster=address) as client:
-            assert await client.call(Bank.deposit, "ann", 5) == 5
+        async with create_client(address) as client:
+            assert await client.propose(b"a") == b"a:1"
         for arguments, expected, message in [
             (["bank"], 2, "write package.module:Name"),
-            (["pathlib:Path"], 2, "expected a subclass of raftify_objects.State"),
-            ([BANK, "--certs="], 2, "--certs: the value must be a path, not ''"),
-            ([BANK, f"--config={config}"], 2, "tick_interval must be above 0"),
-            ([BANK], 2, str(data)),
-            ([BANK, f"--data-dir={tmp_path / 'other'}"], 1, address),
+            (["pathlib:Path"], 2, "a subclass of raftify"),
+            ([TALLY, "--certs="], 2, "--certs: the value must be a path, not ''"),
+            ([TALLY, f"--config={config}"], 2, "tick_interval must be above 0"),
+            ([TALLY], 2, str(data)),
+            ([TALLY, f"--data-dir={tmp_path / 'other'}"], 1, address),
             ([], 2, "MODULE:CLASS"),
         ]:
             code, _, error = await cli.run(*serve, *arguments)
             assert (code, message in error) == (expected, True), error
         server.terminate()
         assert await server.wait() == 0
-    other_class = [f"{__name__}:Talker", f"--config={joining}", "--name=alpha"]
-    async with program("-m", "raftify.cli.main", *serve, *other_class) as server:
-        output = await read_until(server, f"alpha (node 1) runs at {address}, but Talker of node")
-        assert "serves" not in output
     with LogReader.open(data) as log:
         assert log.identity is not None
         assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")
@@ -90,7 +73,7 @@ async def test_a_missing_address_allows_a_restart(
     """An address can arrive late at boot, and systemd does not restart after exit code 2."""
     address = free_address()
     serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}")
-    code, _, error = await cli.run(*serve, BANK, "--insecure", option)
+    code, _, error = await cli.run(*serve, TALLY, "--insecure", option)
     assert code == 1, error
     assert f"cannot listen on {option.partition('=')[2]}" in error
 
@@ -103,10 +86,9 @@ class WithPath(Tally):
 async def test_a_state_machine(tmp_path: Path, cli: CliProcess) -> None:
     address = free_address()
     serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}")
-    tally = "tests.support.machines:Tally"
     for expected in (b"a:1", b"a:2"):
-        async with program("-m", "raftify.cli.main", *serve, tally) as server:
-            await read_until(server, f"serves {tally} at ")
+        async with program("-m", "raftify.cli.main", *serve, TALLY) as server:
+            await read_until(server, f"serves {TALLY} at ")
             async with create_client(address) as client:
                 assert await client.propose(b"a") == expected
             server.terminate()
@@ -114,28 +96,21 @@ async def test_a_state_machine(tmp_path: Path, cli: CliProcess) -> None:
     for arguments, message in [
         ([f"{__name__}:WithPath"], "'path'"),
         (["raftify:AbstractStateMachine"], "abstract"),
-        ([tally, "--pause-jobs"], "--pause-jobs"),
     ]:
         code, _, error = await cli.run(*serve, *arguments)
         assert (code, message in error) == (2, True), error
 
 
 @pytest.mark.slow
-async def test_json_lines_of_the_node_and_of_its_child(tmp_path: Path, cli: CliProcess) -> None:
+async def test_json_lines(tmp_path: Path, cli: CliProcess) -> None:
     address = free_address()
-    serve = ("serve", f"--address={address}", f"--cluster={address}", "--log-format=json")
-    async with program(
-        "-m", "raftify.cli.main", *serve, f"{__name__}:Talker", f"--data-dir={tmp_path}"
-    ) as server:  # fmt: skip
+    serve = ("serve", TALLY, f"--address={address}", f"--cluster={address}", "--log-format=json")
+    async with program("-m", "raftify.cli.main", *serve, f"--data-dir={tmp_path}") as server:
         output = await read_until(server, f'"address": "{address}"}}')
-        async with Client(Talker, cluster=address) as client:
-            await client.call(Talker.talk)
-        output += await read_until(server, 'from the child"}')
     lines = [json.loads(line) for line in output.splitlines()]
     assert any("became leader" in line.get("message", "") for line in lines)
-    assert datetime.fromisoformat(lines[-1].pop("time")).tzinfo is not None
-    assert lines[-1] == {"level": "INFO", "logger": "talker", "message": "from the child"}
-    code, _, error = await cli.run(*serve, BANK, "--data-dir=data", "--console")
+    assert datetime.fromisoformat(lines[0]["time"]).tzinfo is not None
+    code, _, error = await cli.run(*serve, "--data-dir=data", "--console")
     assert (code, json.loads(error)["level"]) == (2, "ERROR")
 
 
@@ -145,29 +120,19 @@ def test_data_that_needs_an_operator_has_exit_code_2(
 ) -> None:
     monkeypatch.setattr("raftify.cli.serve._run_node", AsyncMock(side_effect=kind("the reason")))
     monkeypatch.setattr("raftify.cli.serve.configure_logs", Mock())
-    assert main(["serve", BANK, "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
+    assert main(["serve", TALLY, "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
     assert "the reason" in capsys.readouterr().err
 
 
-@pytest.mark.slow
-def test_other_commands_do_not_import_the_programming_model() -> None:
-    check = "import sys, raftify.cli.main as m; m.make_parser(); print('msgspec' in sys.modules)"
-    assert subprocess.check_output([sys.executable, "-c", check]) == b"False\n"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("state", ["raftify_objects:Locks", BANK, "own:Own"])
-async def test_files_in_the_current_directory_replace_no_library(
-    tmp_path: Path, state: str
+async def serve_beside_false_libraries(
+    tmp_path: Path, state: str, own_source: str, *, as_module: bool
 ) -> None:
     """An installed class must not add the directory at all: libraries try optional imports."""
     for name in ("msgspec", *([] if state == "own:Own" else ["brotli"])):
         (tmp_path / f"{name}.py").write_text(f"raise SystemExit('imported {name}')")
-    (tmp_path / "own.py").write_text(
-        "import raftify\nclass Own(raftify_objects.State): count: int = 0"
-    )
+    (tmp_path / "own.py").write_text(own_source)
     script = Path(sys.executable).with_name("raftify-cli")
-    start = ["-m", "raftify.cli.main"] if state == "raftify_objects:Locks" else [str(script)]
+    start = ["-m", "raftify.cli.main"] if as_module else [str(script)]
     address = free_address()
     async with program(
         *start, "serve", state,
@@ -178,6 +143,17 @@ async def test_files_in_the_current_directory_replace_no_library(
         await read_until(server, "node 1 serves")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("state", "as_module"), [(TALLY, True), (TALLY, False), ("own:Own", False)]
+)
+async def test_files_in_the_current_directory_replace_no_library(
+    tmp_path: Path, state: str, as_module: bool
+) -> None:
+    source = "from tests.support.machines import Tally as Own"
+    await serve_beside_false_libraries(tmp_path, state, source, as_module=as_module)
+
+
 def test_a_directory_that_all_users_can_change_is_not_searched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,17 +162,3 @@ def test_a_directory_that_all_users_can_change_is_not_searched(
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigError, match="all users can put code into the current directory"):
         import_callable("shared_module:Own")
-
-
-@pytest.mark.slow
-async def test_a_state_machine_needs_no_module_of_objects(tmp_path: Path) -> None:
-    code = (
-        "import sys; sys.modules['raftify_objects'] = None; import raftify.cli.main as m; m.main()"
-    )
-    address = free_address()
-    async with program(
-        "-c", code, "serve", "tests.support.machines:Tally", f"--address={address}",
-        f"--cluster={address}", f"--data-dir={tmp_path}", "--setup=logging:basicConfig",
-        PYTHONDONTWRITEBYTECODE="yes",  # a fork would have the modules already
-    ) as server:  # fmt: skip
-        await read_until(server, "node 1 serves")

@@ -33,7 +33,6 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
         one, two, three = servers.addresses
         code, out, _ = await cli.run("status", one, "--wait", 30)
         assert (code, out[:8], out.count("follower")) == (0, "healthy:", 2)
-        assert "no `digest`" not in out  # the records of a class have one
         await cli.run_json("snapshot", one)
         watch = await servers.cli("status", one, "--watch")
         await read_until(watch, "healthy")

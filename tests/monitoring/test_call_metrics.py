@@ -14,8 +14,6 @@ from raftify.errors import RaftifyError, RejectEntry
 from raftify.monitoring.prometheus import _samples
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from raftify.transport.interface import Health
-from raftify_objects.host.extension import calls_of
-from raftify_objects.host.service import Service
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally
 from tests.support.simulation import FEW_HEARTBEATS, simulated
@@ -39,20 +37,10 @@ class Machine(PlainTally):
         return data
 
 
-class Forwarder:
-    """A service that appends each request."""
-
-    def __init__(self, raft: Raft[Any]) -> None:
-        self._raft = raft
-
-    def request(self, data: bytes, _caller: object, _deadline: float) -> Awaitable[bytes]:
-        return calls_of(self._raft).leadership(self._raft.metrics().term).append(data)
-
-
-CALLS: dict[str, tuple[str, Callable[[Raft[Any]], Awaitable[object]]]] = {
+Call = Callable[[Raft[Any]], Awaitable[object]]
+CALLS: dict[str, tuple[str, Call]] = {
     "propose": ("write", lambda raft: raft.propose(b"x", timeout=2)),
     "many": ("write", lambda raft: raft.propose_many([b"y"], timeout=2)),
-    "request": ("write", lambda raft: calls_of(raft).request(b"z", timeout=2)),
     "query": ("read", lambda raft: raft.query(b"", timeout=2)),
     "stale": ("read", lambda raft: raft.query(b"", timeout=2, stale=True)),
 }
@@ -64,9 +52,13 @@ CALLS: dict[str, tuple[str, Callable[[Raft[Any]], Awaitable[object]]]] = {
 async def test_a_call_that_waits_for_the_state_machine_is_slow_and_fails(
     cluster: SimulatedCluster, name: str, node_id: int
 ) -> None:
-    (kind, call), node, leader = CALLS[name], cluster.nodes[node_id], cluster.nodes[1]
     await cluster.converge()
-    calls_of(leader.raft).serve(Service(request=Forwarder(leader.raft).request))
+    await check_slow_call(cluster, node_id, *CALLS[name])
+
+
+async def check_slow_call(cluster: SimulatedCluster, node_id: int, kind: str, call: Call) -> None:
+    """Make a call on a node whose state machine hangs. Node 1 is the leader."""
+    node, leader = cluster.nodes[node_id], cluster.nodes[1]
     node.stall(disk=False)
     with node.raft.monitor.measure_latencies(), leader.raft.monitor.measure_latencies():
         (error,) = await asyncio.gather(call(node.raft), return_exceptions=True)

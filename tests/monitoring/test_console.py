@@ -97,3 +97,13 @@ async def test_the_page_gets_no_exception_of_the_state_machine(
         message = await page.receive_str()
     assert "secret" not in message
     assert "the state machine of n:1 (node 1) has failed" in message
+
+
+async def test_the_page_gets_no_text_of_an_unknown_kind(
+    http: ClientSession, node: AsyncMock
+) -> None:
+    await node.closed.get()
+    node.inspect.return_value = report(1, problems=[event("novelty", 1, "the key 'secret'")])
+    async with http.ws_connect("/live") as page:
+        message = await page.receive_str()
+    assert ("secret" in message, "of the kind `novelty`" in message) == (False, True)

@@ -25,10 +25,12 @@ from raftify import (
     RaftConfig,
     TlsConfig,
     blocking,
+    create_client,
     export_metrics,
     serve_http,
 )
 from raftify.api.monitor import NodeMonitor
+from raftify.concurrency.subprocesses import subprocess_environment
 from raftify.config.secret import generate_secret
 from raftify.errors import (
     AddressInUse,
@@ -39,7 +41,6 @@ from raftify.errors import (
 )
 from raftify.monitoring.poller import ClusterPoller
 from raftify.transport.connection.authority import Authority
-from raftify_objects import Client, Locks, Node
 from tests.support import certificates
 from tests.support.http import CHUNKED, get, read_until_closed, until
 from tests.support.ports import free_address
@@ -101,9 +102,9 @@ async def test_the_checks_follow_a_node_through_restore_replay_and_stop(tmp_path
 async def test_serve_responds_while_it_waits(tmp_path: Path, host: str, reason: str) -> None:
     address, http = free_address().replace("127.0.0.1", host), free_address()
     process = await asyncio.create_subprocess_exec(
-        Path(sys.executable).with_name("raftify-cli"), "serve", "raftify_objects:Locks", "--address",
-        address, "--cluster", f"{address},{free_address()}", "--data-dir", tmp_path, "--http", http,
-        "--console", "--insecure",
+        Path(sys.executable).with_name("raftify-cli"), "serve", "tests.support.machines:Tally",
+        "--address", address, "--cluster", f"{address},{free_address()}", "--data-dir", tmp_path,
+        "--http", http, "--console", "--insecure", env=subprocess_environment(),
     )  # fmt: skip
     try:
         await until(http, "/readyz", reason)
@@ -199,7 +200,7 @@ async def test_several_nodes_share_a_registry_that_any_thread_scrapes(tmp_path: 
     registry, addresses = CollectorRegistry(), [free_address(), free_address()]
     config = Config(raft_config=RaftConfig(election_tick=50))  # the leader must not change
     nodes = {
-        a: Node(Locks, address=a, cluster=addresses, data_dir=tmp_path / a, config=config)
+        a: Raft.open(Counter(), address=a, cluster=addresses, data_dir=tmp_path / a, config=config)
         for a in addresses
     }
 
@@ -214,8 +215,8 @@ async def test_several_nodes_share_a_registry_that_any_thread_scrapes(tmp_path: 
         for node in nodes.values():
             await stack.enter_async_context(node)
         for node in nodes.values():
-            await node.raft.ready()
-            await node.raft.make_snapshot()
+            await node.ready()
+            await node.make_snapshot()
         assert await asyncio.to_thread(values, "is_leader") == values("is_leader") == [0, 1]
         assert values("snapshot_duration_seconds_count") == [1, 1]
         for kind in ("commit", "apply", "disk_sync", "send"):
@@ -224,18 +225,18 @@ async def test_several_nodes_share_a_registry_that_any_thread_scrapes(tmp_path: 
         with ThreadPoolExecutor() as pool:  # `result` blocks the event loop
             assert pool.submit(values, "running").result() == [0, 0]
     assert not [*registry.collect()]
-    assert not any(node.raft._node.context.latencies.exporters for node in nodes.values())
+    assert not any(node._node.context.latencies.exporters for node in nodes.values())
 
 
 @pytest.mark.slow
 def test_a_blocking_program_serves_http(tmp_path: Path) -> None:
     address, http = free_address(), free_address()
-    node = blocking.Node(Locks, address=address, cluster=[address], data_dir=tmp_path)
+    node = blocking.Raft.open(Counter(), address=address, cluster=[address], data_dir=tmp_path)
     with blocking.serve_http(node, http):
         assert asyncio.run(statuses(http)) == [200, 503, 503]
         with node:
             asyncio.run(until(http, "/readyz", "caught_up: yes"))
-            assert node.raft.is_leader()
+            assert node.is_leader()
 
 
 async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -247,7 +248,7 @@ async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.Mon
         with pytest.raises(ConfigError, match="pass a Raft"):
             await enter(serve_http(http, http))
         with pytest.raises(ConfigError, match="pass a Raft"):
-            await enter(serve_http(Client(Locks, cluster=http), http))
+            await enter(serve_http(create_client(http), http))
         with pytest.raises(ConfigError, match="port"):
             await enter(serve_http(raft, "9171"))
         monkeypatch.setitem(sys.modules, "prometheus_client", None)
@@ -281,11 +282,11 @@ async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyP
 
 async def test_a_new_node_reports_what_it_waits_for(tmp_path: Path) -> None:
     cluster = address, missing = [free_address(), free_address()]
-    async with Node(Locks, address=address, cluster=cluster, data_dir=tmp_path) as node:
-        state = node.raft._node.state
+    async with Raft.open(Counter(), address=address, cluster=cluster, data_dir=tmp_path) as node:
+        state = node._node.state
         while not state.waiting_for:
             with suppress(DeadlineExceeded):
-                await node.raft.ready(timeout=0.1)
+                await node.ready(timeout=0.1)
         async with ClusterPoller([address], Config(), timeout=10) as poller:
             (problem,) = (await poller.status()).problems
     assert f"waits for an answer of {missing}" in problem.text
@@ -310,19 +311,6 @@ async def test_the_status_names_the_expired_certificate_of_a_member(tmp_path: Pa
     assert problem.text.startswith(f"{address} (node 2) has an expired certificate")
 
 
-async def test_a_node_that_failed_to_start_is_not_alive(tmp_path: Path) -> None:
-    address, http, path = free_address(), free_address(), tmp_path / "data"
-    node = Node(Locks, address=address, cluster=[address], data_dir=path)
-    path.touch()
-    async with serve_http(node, http), AsyncExitStack() as stack:
-        with pytest.raises(RaftifyError):
-            await stack.enter_async_context(node)
-        assert await statuses(http) == [503, 503, 503]
-        path.unlink()
-        await stack.enter_async_context(node)
-        assert (await statuses(http))[0] == 200
-
-
 WEBSOCKET = (
     b"GET /live HTTP/1.1\r\nHost: localhost\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -343,3 +331,13 @@ async def test_the_http_port_closes_a_connection_with_unexpected_data(data: byte
     async with single() as raft, serve_http(raft, http := free_address(), console=True):
         await read_until_closed(http, data)
         assert await get(http, "/healthz") == (200, "alive: yes\n")
+
+
+async def test_a_node_that_failed_to_start_is_not_alive(tmp_path: Path) -> None:
+    address, http, path = free_address(), free_address(), tmp_path / "data"
+    raft = Raft.open(Counter(), address=address, cluster=[address], data_dir=path)
+    path.touch()
+    async with serve_http(raft, http), AsyncExitStack() as stack:
+        with pytest.raises(RaftifyError):
+            await stack.enter_async_context(raft)
+        assert await statuses(http) == [503, 503, 503]

@@ -219,15 +219,6 @@ def test_names_come_first_in_one_table_of_80_columns() -> None:
     assert [line.split()[0] for line in lines[2:]] == ["machine", *(f"machine-{i}" for i in peers)]
 
 
-@pytest.mark.parametrize("has_threads", [True, False])
-def test_threads_are_shown_but_are_no_problem(has_threads: bool) -> None:
-    status = observe(report(2, lacks_isolation=has_threads)).status(0)
-    output = io.StringIO()
-    show_status(Console(file=output), status)
-    assert (status.healthy, status.problems) == (True, [])
-    assert ("addons/objects/docs/guides/debugging.md" in output.getvalue()) == has_threads
-
-
 @pytest.mark.parametrize("has_digest", [True, False])
 def test_a_missing_digest_is_shown_but_is_no_problem(has_digest: bool) -> None:
     status = observe(report(2, has_digest=has_digest)).status(0)
@@ -237,7 +228,7 @@ def test_a_missing_digest_is_shown_but_is_no_problem(has_digest: bool) -> None:
 
 
 def test_warnings_are_healthy() -> None:
-    problems = [event("event loop", 3), event("large field", 3, is_warning=True)]
+    problems = [event("event loop", 3), event("program", 3, is_warning=True)]
     status = observe(report(2, problems=problems, certificate_days_left=3)).status(0)
     assert (status.healthy, len(status.problems)) == (True, 3)
     assert all("n:2 (node 2)" in problem.text for problem in status.problems)

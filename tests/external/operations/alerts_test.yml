@@ -87,7 +87,7 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'raftify_problem{job="raftify",cluster_id="good"}', values: '0x28 1 1 0x30'}
-      - {series: 'raftify_problem{job="raftify",cluster_id="bad",kind="shape"}', values: '1x60'}
+      - {series: 'raftify_problem{job="raftify",cluster_id="bad",kind="disk"}', values: '1x60'}
       - {series: 'raftify_problem{job="raftify",cluster_id="good",kind="silent_member"}', values: '1x60'}
       - {series: 'raftify_warning{job="raftify",cluster_id="slow",kind="event_loop"}', values: '1x60'}
     alert_rule_test:
@@ -95,7 +95,7 @@ tests:
       - alertname: RaftifyNodeProblem
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, kind: shape, severity: critical}
+          - exp_labels: {job: raftify, cluster_id: bad, kind: disk, severity: critical}
             exp_annotations:
               summary: The node has a problem that makes the cluster unhealthy
               description: The label kind names the cause, and raftify-cli status explains it.
@@ -252,58 +252,3 @@ tests:
             exp_annotations:
               summary: The certificate expires within 14 days, or has expired
               description: Renew the certificate of the node or of its authority.
-  - interval: 1m
-    input_series:
-      - {series: 'raftify_jobs_paused{job="raftify",cluster_id="good"}', values: '0x60'}
-      - {series: 'raftify_jobs_paused{job="raftify",cluster_id="bad"}', values: '1x60'}
-    alert_rule_test:
-      - {alertname: RaftifyJobsPaused, eval_time: 1m}
-      - alertname: RaftifyJobsPaused
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, severity: critical}
-            exp_annotations:
-              summary: No timer, periodic command or effect runs, because all jobs are paused
-              description: Unless this is a drill or a repair, run raftify-cli jobs resume.
-  - interval: 1m
-    input_series:
-      - {series: 'raftify_jobs_function_paused{job="raftify",cluster_id="bad",function="expire",cause="failure"}', values: '1x60'}
-    alert_rule_test:
-      - {alertname: RaftifyFunctionPaused, eval_time: 1m}
-      - alertname: RaftifyFunctionPaused
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, function: expire, severity: warning}
-            exp_annotations:
-              summary: The jobs of a command or an effect are paused
-              description: Run raftify-cli status, correct the function, and resume or drop its jobs.
-  - interval: 1m
-    input_series:
-      - {series: 'raftify_jobs_dead{job="raftify",cluster_id="good"}', values: '0x60'}
-      - {series: 'raftify_jobs_dead{job="raftify",cluster_id="bad"}', values: '1x60'}
-    alert_rule_test:
-      - {alertname: RaftifyDeadLetters, eval_time: 1m}
-      - alertname: RaftifyDeadLetters
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
-            exp_annotations:
-              summary: Jobs have failed, and wait for an operator
-              description: Run raftify-cli jobs list, correct the cause, and retry or drop them.
-  - interval: 1m
-    input_series:
-      - {series: 'raftify_jobs_late{job="raftify",cluster_id="good"}', values: '0x60'}
-      - {series: 'raftify_jobs_late{job="raftify",cluster_id="bad"}', values: '1x60'}
-      - {series: 'raftify_jobs_late{job="raftify",cluster_id="restored"}', values: '1x60'}
-      - {series: 'raftify_jobs_paused{job="raftify",cluster_id="good"}', values: '0x60'}
-      - {series: 'raftify_jobs_paused{job="raftify",cluster_id="bad"}', values: '0x60'}
-      - {series: 'raftify_jobs_paused{job="raftify",cluster_id="restored"}', values: '1x60'}
-    alert_rule_test:
-      - {alertname: RaftifyJobsLate, eval_time: 4m}
-      - alertname: RaftifyJobsLate
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
-            exp_annotations:
-              summary: Jobs are due and do not start
-              description: Check the load of the leader, and the concurrency of the effects.

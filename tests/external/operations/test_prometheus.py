@@ -7,6 +7,7 @@ import math
 import re
 import shutil
 import sys
+from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -28,8 +29,6 @@ pytestmark = pytest.mark.real
 DIRECTORY = dashboard.FILE.parent
 RULES = DIRECTORY / "alerts.yml"
 INSTALL = "install Prometheus, for example with `apt-get install prometheus`"
-#: This metric has a series only in the cluster of a class, while a function is paused.
-PAUSED = "raftify_jobs_function_paused"
 #: These queries have a series only during a problem.
 PROBLEMS = re.compile(r'({__name__=~")?raftify_(problem|warning)')
 
@@ -41,12 +40,16 @@ def test_the_dashboard_is_the_output_of_the_grafana_sdk() -> None:
 
 
 async def test_each_alert_is_valid_and_passes_its_unit_test() -> None:
-    promtool, tests = require("promtool", INSTALL), Path(__file__).with_name("alerts_test.yml")
-    await run(promtool, "check", "config", DIRECTORY / "prometheus.yml")
-    await run(promtool, "check", "rules", "--lint-fatal", RULES)
+    await run(require("promtool", INSTALL), "check", "config", DIRECTORY / "prometheus.yml")
+    await check_alerts(RULES, Path(__file__).with_name("alerts_test.yml"))
+
+
+async def check_alerts(rules: Path, tests: Path) -> None:
+    promtool = require("promtool", INSTALL)
+    await run(promtool, "check", "rules", "--lint-fatal", rules)
     await run(promtool, "test", "rules", tests)
     tested = re.findall(r"- alertname: (\w+)", tests.read_text())
-    assert tested == re.findall(r"alert: (\w+)", RULES.read_text())
+    assert tested == re.findall(r"alert: (\w+)", rules.read_text())
 
 
 async def has_values(server: str, query: str) -> bool:
@@ -56,13 +59,13 @@ async def has_values(server: str, query: str) -> bool:
     return any(math.isfinite(float(row["value"][1])) for row in json.loads(text)["data"]["result"])
 
 
-def all_queries() -> list[str]:
+def all_queries(directory: Path, metrics: Iterable[str]) -> list[str]:
     """Return the queries of the dashboard and of the alerts, and one for each metric."""
-    panels = json.loads(dashboard.FILE.read_text())["panels"]
+    panels = json.loads((directory / "dashboard.json").read_text())["panels"]
     return [
         *(target["expr"] for panel in panels for target in panel["targets"]),
-        *re.findall(r"expr: (.*) (?:==|<|>) ", RULES.read_text()),
-        *(f'{{__name__=~"raftify_{name}(_sum)?"}}' for name in METRICS),
+        *re.findall(r"expr: (.*) (?:==|<|>) ", (directory / "alerts.yml").read_text()),
+        *(f'{{__name__=~"raftify_{name}(_sum)?"}}' for name in metrics),
     ]
 
 
@@ -109,8 +112,8 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
             Path(sys.executable).with_name("raftify-cli"), "backup", ",".join(ports),
             tmp_path / "backup", "--certs", authority.issue("operator", "admin"),
         )  # fmt: skip
-        queries = [query for query in all_queries() if not PROBLEMS.match(query)]
-        await expect(*(query for query in queries if PAUSED not in query))
+        queries = [query for query in all_queries(DIRECTORY, METRICS) if not PROBLEMS.match(query)]
+        await expect(*queries)
         await expect("absent(raftify_problem)")
         await expect("sum(raftify_committed_entries_total) >= 100 < 150")
         await expect("min(raftify_leader_changes_total) >= 1")
@@ -123,22 +126,3 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
         await expect(*(f'ALERTS{{alertname="Raftify{name}"}}' for name in ("NodeDown", "NoLeader")))
         (panel,) = (query for query in queries if "raftify_problem" in query)
         await expect('raftify_problem{kind="leader"} == 1', f"({panel}) > 0")
-
-
-async def test_the_queries_for_a_paused_function_have_results(tmp_path: Path) -> None:
-    cli = Path(sys.executable).with_name("raftify-cli")
-    address = free_address()
-    http = free_address()
-    async with AsyncExitStack() as stack:
-        server = await start_prometheus(stack, tmp_path, [http])
-        await stack.enter_async_context(started(
-            cli, "serve", "addons.objects.examples.booking.theater:Theater", "--address", address,
-            "--cluster", address, "--data-dir", tmp_path / "data", "--http", http,
-        ))  # fmt: skip
-        ready = "raftify_caught_up == 1"
-        await until(ready, partial(has_values, server, ready))
-        await run(cli, "jobs", "pause", address, "--function", "expire")
-        queries = [query for query in all_queries() if PAUSED in query]
-        assert queries
-        for query in queries:
-            await until(query, partial(has_values, server, query))

@@ -15,7 +15,7 @@ import pytest
 
 import raftify
 from addons.objects.tests.docs.manual import ADDON, DOCS
-from raftify import Problem, ProblemKind
+from raftify import Problem
 from tests.external.operations.cluster import Cluster
 from tests.external.operations.machines import DEPLOY, ROOT, Site, wait_until
 from tests.external.operations.runbooks import (
@@ -130,8 +130,8 @@ def test_a_release_stops_at_a_machine_without_the_code_of_a_job(
     with (tmp_path / "cluster.sh").open("a") as settings:
         settings.write(ADDITION)
     problems = [
-        Problem(ProblemKind.LATE_JOBS, "jobs are late", node_id=1),
-        Problem(ProblemKind.CODE_OF_JOBS, "this release lacks `expire`", node_id=2),
+        Problem(ObjectsProblem.LATE_JOBS, "jobs are late", node_id=1),
+        Problem(ObjectsProblem.CODE_OF_JOBS, "this release lacks `expire`", node_id=2),
     ]
     members = [{"node_id": i, "name": f"node{i}"} for i in (1, 2)]
     status = json.dumps({"members": members, "problems": [*map(asdict, problems)]})

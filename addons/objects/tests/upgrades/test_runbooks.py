@@ -15,6 +15,7 @@ from addons.objects.tests.upgrades.rollouts import V1, V3, Store, has_no_rest, i
 from raftify.cli import status as command
 from raftify.cli.format import Decoders
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
+from raftify_objects.cli.status import ObjectsStatus
 from raftify_objects.errors import UpgradeRefused
 from raftify_objects.upgrades.passes import StepLimits
 
@@ -30,7 +31,7 @@ def status_of(members: Members) -> ClusterStatus:
     observations = Observations([report.address for report in reports])
     for report in reports:
         observations.record(report.address, report, now)
-    return observations.status(now)
+    return ObjectsStatus.of(observations.status(now), observations)
 
 
 async def wait_through(*series: ClusterStatus) -> ClusterStatus:
