@@ -78,7 +78,7 @@ class Problem:
     A program creates its problems with `of_program`; see `AbstractStateMachine.problems`.
 
     Attributes:
-        kind: the subject of the problem; a `str` if it is none of `ProblemKind`.
+        kind: the subject of the problem: a `ProblemKind`, or the text of an unknown kind.
         text: a description for operators. Its wording can change in any release.
         is_warning: the cluster counts as healthy despite this problem.
         node_id: the member that has the problem; None if no single member has it.
@@ -92,7 +92,7 @@ class Problem:
             degraded disk is much slower than the disks of other members, but may still work.
     """
 
-    kind: ProblemKind | str
+    kind: str
     text: str
     is_warning: bool = False
     node_id: int | None = None

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import MISSING, dataclass, field, fields, is_dataclass
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass, replace
 from enum import Enum, StrEnum
 from functools import cache
 from types import UnionType
@@ -399,9 +399,6 @@ def _checked(value: Any, hint: Any, path: str) -> Any:
     """Convert a JSON value to the type `hint`, or raise a ValueError that names `path`."""
     kind, arguments = get_origin(hint) or hint, get_args(hint)
     result: object = None
-    if arguments == (ProblemKind, str):
-        # Readers also show the kinds of a newer release or of an add-on.
-        return _scalar(value, ProblemKind, ()) or short_line(_checked(value, str, path))
     if kind in (Union, UnionType):
         return None if value is None else _checked(value, arguments[0], path)
     if kind is tuple and isinstance(value, list):
@@ -416,6 +413,8 @@ def _checked(value: Any, hint: Any, path: str) -> Any:
         if kind is Membership:
             value = _nested(value)
         result = _checked_fields(value, kind, path)
+        if isinstance(result, Problem):
+            result = _with_known_kind(result)
     elif not isinstance(value, list | dict):
         result = _scalar(value, kind, arguments)
     if result is None:
@@ -460,6 +459,12 @@ def _nested(described: dict[str, Any]) -> dict[str, Any]:
             for key, peer in peers.items()
         }
     return described | {"conf_state": described, "peers": peers}
+
+
+def _with_known_kind(problem: Problem) -> Problem:
+    """Convert the kind to a `ProblemKind`. That of a newer release or an add-on remains a text."""
+    kind = short_line(problem.kind)
+    return replace(problem, kind=ProblemKind(kind) if kind in tuple(ProblemKind) else kind)
 
 
 @cache

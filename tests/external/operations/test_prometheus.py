@@ -48,8 +48,11 @@ async def check_alerts(rules: Path, tests: Path) -> None:
     promtool = require("promtool", INSTALL)
     await run(promtool, "check", "rules", "--lint-fatal", rules)
     await run(promtool, "test", "rules", tests)
-    tested = re.findall(r"- alertname: (\w+)", tests.read_text())
-    assert tested == re.findall(r"alert: (\w+)", rules.read_text())
+    assert names_in(tests, "- alertname") == names_in(rules, "alert")
+
+
+def names_in(file: Path, key: str) -> list[str]:
+    return re.findall(rf"{key}: (\w+)", file.read_text())
 
 
 async def has_values(server: str, query: str) -> bool:

@@ -16,6 +16,7 @@ import pytest
 import raftify
 from addons.objects.tests.docs.manual import ADDON, DOCS
 from raftify import Problem
+from raftify_objects.problems import ObjectsProblem
 from tests.external.operations.cluster import Cluster
 from tests.external.operations.machines import DEPLOY, ROOT, Site, wait_until
 from tests.external.operations.runbooks import (
