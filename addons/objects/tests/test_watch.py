@@ -14,7 +14,7 @@ import pytest
 from msgspec import msgpack
 
 from addons.objects.tests.support.states import Bank, Members, SimulatedClient, replicated
-from raftify import Config, blocking
+from raftify import Config
 from raftify.errors import (
     ConfigError,
     MalformedMessage,
@@ -26,7 +26,7 @@ from raftify.errors import (
 )
 from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedNode
-from raftify_objects import Change, Client, Node, State, Table, command, context, query
+from raftify_objects import Change, Client, Node, State, Table, blocking, command, context, query
 from raftify_objects.errors import ChangesLost
 from raftify_objects.host.extension import calls_of
 from raftify_objects.state.definition import definition_of

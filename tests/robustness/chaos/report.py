@@ -8,9 +8,6 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
-from addons.objects.tests.robustness.chaos.leases.faults import LEASE_FAULTS
-from tests.robustness.chaos.faults import FAULTS
-from tests.robustness.chaos.power.faults import POWER_FAULTS
 from tests.robustness.chaos.runner import Findings
 
 
@@ -36,7 +33,7 @@ def summary(all_findings: Sequence[Findings]) -> dict[str, Any]:
         "kills": sum("kill" in i.fault for f in all_findings for i in f.incidents),
         **counts,
         "events": dict(sum((f.events for f in all_findings), Counter[str]())),
-        "leases": dict(sum((f.leases for f in all_findings), Counter[str]())),
+        "cases": dict(sum((f.cases for f in all_findings), Counter[str]())),
         "histories": dict(histories),
         "lost writes": sum(len(f.lost) for f in all_findings),
         "duplicate writes": sum(len(f.duplicated) for f in all_findings),
@@ -69,9 +66,9 @@ def as_text(all_findings: Sequence[Findings]) -> str:
     ]
     if total["events"]:
         lines.append("disks: " + ", ".join(f"{n:,} {k}" for k, n in total["events"].items()))
-    if total["leases"]:
-        cases = ", ".join(f"{n:,} {k}" for k, n in total["leases"].items())
-        lines.append(f"workers and locks: {cases}")
+    if total["cases"]:
+        cases = ", ".join(f"{n:,} {k}" for k, n in total["cases"].items())
+        lines.append(f"observed: {cases}")
     if errors or has_wrong_writes or not is_linearizable:
         lines += ["", "FAILED:", *errors]
     return "\n".join(lines)
@@ -93,7 +90,7 @@ def _fault_table(findings: Findings) -> list[str]:
         "| fault | times | unavailable, median s | worst | settled, median s | worst | new terms |",
         "|---|---:|---:|---:|---:|---:|---:|",
     ]
-    for name in (*FAULTS, *LEASE_FAULTS, *POWER_FAULTS):
+    for name in sorted({incident.fault for incident in findings.incidents}):
         incidents = [i for i in findings.incidents if i.fault == name]
         if incidents:
             gaps, durations = [i.unavailable for i in incidents], [i.seconds for i in incidents]

@@ -51,8 +51,8 @@ class Incident:
 class Findings:
     """The results for one cluster. The test failed if `wrong` is not empty.
 
-    `events` counts what power cuts and flipped bits have done. `leases` counts the cases of workers
-    and locks.
+    `events` counts what power cuts and flipped bits have done. `cases` counts the situations that
+    the faults of an add-on have caused.
     """
 
     size: int
@@ -63,7 +63,7 @@ class Findings:
     incidents: list[Incident] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
     events: Counter[str] = field(default_factory=Counter)
-    leases: Counter[str] = field(default_factory=Counter)
+    cases: Counter[str] = field(default_factory=Counter)
     histories: dict[str, int] = field(default_factory=dict)
     lost: list[str] = field(default_factory=list)
     duplicated: list[str] = field(default_factory=list)

@@ -40,7 +40,7 @@ EXCEPTIONS = {
     (Raft, "storage"): "the checks read the storage through the simulator",
     (Raft, "session"): "tests/api/test_sessions.py calls it",
     (RaftServiceClient, "get_peers"): "it returns the peers of `get_cluster_view`",
-    (RaftServiceClient, "addresses"): "only the watches of a class and the tools use it",
+    (RaftServiceClient, "addresses"): "only the tools and an add-on use it",
     (RaftServiceClient, "request_id"): "SimulatedCluster.ticket calls it",
 }
 

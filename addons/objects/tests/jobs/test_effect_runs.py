@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from addons.objects.tests.support.states import Members, replicated, set_wall_clock
-from raftify import Config, blocking
-from raftify_objects import EffectFailure, State, Table, command, context, effect
+from raftify import Config
+from raftify_objects import EffectFailure, State, Table, blocking, command, context, effect
 from raftify_objects.problems import ObjectsProblem
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture

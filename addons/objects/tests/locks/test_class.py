@@ -15,7 +15,7 @@ import pytest
 from addons.objects.tests.locks.depot import Depot, client_of, use
 from addons.objects.tests.server.single import single
 from addons.objects.tests.support.states import Bank, Members, replicated
-from raftify import Config, ConfigError, Raft, blocking
+from raftify import Config, ConfigError, Raft
 from raftify_objects import (
     Client,
     HeldLock,
@@ -25,6 +25,7 @@ from raftify_objects import (
     State,
     Table,
     WaitTimeout,
+    blocking,
     command,
 )
 from raftify_objects.api.json_calls import read_json, read_methods

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from raftify import Config, blocking
-from raftify_objects import Node, State, command
+from raftify import Config
+from raftify_objects import Node, State, blocking, command
 from raftify_objects.testing import Clock, MemoryCluster, upgraded
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture

@@ -28,10 +28,10 @@ from unittest.mock import patch
 import pytest
 
 from addons.objects.tests.parity.bank import TENANT, Account, Bank, Overdrawn
-from raftify import Config, ConfigError, QueryFailed, RaftifyError, blocking
+from raftify import Config, ConfigError, QueryFailed, RaftifyError
 from raftify.blocking.wrappers import FORMS, blocking_class
 from raftify.errors import ProposalTooLarge
-from raftify_objects import CommandFailed, context
+from raftify_objects import CommandFailed, blocking, context
 from raftify_objects.server.node import ServedNode
 from raftify_objects.state.definition import definition_of
 from raftify_objects.testing import Clock, MemoryCluster

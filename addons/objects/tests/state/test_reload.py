@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from raftify import ConfigError, blocking
-from raftify_objects import Node
+from raftify import ConfigError
+from raftify_objects import Node, blocking
 from raftify_objects.testing import MemoryCluster
 
 SOURCE = """

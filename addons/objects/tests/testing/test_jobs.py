@@ -11,9 +11,8 @@ from typing import Any
 
 import pytest
 
-from raftify import blocking
 from raftify.errors import ConfigError
-from raftify_objects import Cron, EffectFailure, State, Table, command, context, effect
+from raftify_objects import Cron, EffectFailure, State, Table, blocking, command, context, effect
 from raftify_objects.errors import CommandFailed, KeyReused
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.testing import Clock, MemoryCluster

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from fastapi import FastAPI
 
-from raftify import Config, blocking
+from raftify import Config
 from raftify.errors import ConfigError, NodeStopped, PeerRejected
-from raftify_objects import Client, Locks, Node, State, Table, command, context, query
+from raftify_objects import Client, Locks, Node, State, Table, blocking, command, context, query
 from raftify_objects.errors import CommandFailed
 from raftify_objects.testing import Clock, MemoryCluster
 from raftify_objects.testing.plugin import memory_cluster  # noqa: F401 - a fixture

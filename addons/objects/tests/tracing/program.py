@@ -10,8 +10,8 @@ from opentelemetry import trace
 
 from addons.objects.tests.tracing.store import Store
 from addons.objects.tests.tracing.telemetry import instrument_http, set_provider
-from raftify import Config, blocking
-from raftify_objects import CommandFailed
+from raftify import Config
+from raftify_objects import CommandFailed, blocking
 
 
 def main(mode: str, address: str, directory: str, url: str) -> None:

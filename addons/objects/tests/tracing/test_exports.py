@@ -136,7 +136,8 @@ async def test_serve_does_not_start_after_an_exception_of_its_setup(tmp_path: Pa
 def test_a_program_without_opentelemetry_does_not_load_it(tmp_path: Path) -> None:
     source = """
         import sys
-        from raftify import Config, blocking
+        from raftify import Config
+        from raftify_objects import blocking
         from raftify_objects import State, command, context
 
         class Kiosk(State):

@@ -14,12 +14,12 @@ import pytest
 
 from addons.objects.tests.support.states import stored_job
 from addons.objects.tests.workers.studio import Darkroom, develop_photo, frame_photo, mail_photo
-from raftify import Config, TlsConfig, blocking
+from raftify import Config, TlsConfig
 from raftify.cli.main import EXIT_OK, EXIT_USAGE
 from raftify.concurrency.tasks import settle
 from raftify.errors import ConfigError, NodeStopped, PermissionDenied, TransportError
 from raftify.transport.connection.authority import Authority
-from raftify_objects import Client, Node
+from raftify_objects import Client, Node, blocking
 from raftify_objects.server.node import ServedNode
 from raftify_objects.store.jobs import JobState
 from raftify_objects.testing import MemoryCluster

@@ -12,8 +12,8 @@ import sys
 import time
 from typing import Any
 
-from raftify import Config, blocking
-from raftify_objects import State, command, context, effect, query
+from raftify import Config
+from raftify_objects import State, blocking, command, context, effect, query
 from raftify_objects.testing import MemoryCluster
 
 #: Seconds for each function and each call.
