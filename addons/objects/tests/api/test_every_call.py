@@ -8,7 +8,9 @@ PACKAGES = ["raftify_objects"]
 #: The test of each call, or why it needs none, by name or pattern.
 REASONS = {
     "Table*": "created by a command or a read; tested in addons/objects/tests/state",
-    **dict.fromkeys(["Index*", "Matches*", "index"], "tested in addons/objects/tests/indexes"),
+    **dict.fromkeys(
+        ["Index*", "Matches*", "index"], "tested in addons/objects/tests/state/indexes"
+    ),
     **dict.fromkeys(["HeldLock*", "LockHolder*", "Locks*"], "tested in addons/objects/tests/locks"),
     **dict.fromkeys(["Migration*", "each"], "tested in addons/objects/tests/upgrades"),
     **dict.fromkeys(
@@ -19,7 +21,7 @@ REASONS = {
         "tested in addons/objects/tests/jobs",
     ),
     **dict.fromkeys(
-        ["open_backup", "BackupReader"], "tested in addons/objects/tests/test_open_backup.py"
+        ["open_backup", "BackupReader"], "tested in addons/objects/tests/api/test_open_backup.py"
     ),
     **dict.fromkeys(["Node*", "Client*", "command", "query"], "tested in test_arguments.py"),
     **dict.fromkeys(["Change*", "ClusterWatch", "Context"], "a return value"),

@@ -16,7 +16,7 @@ from uuid import UUID, uuid4
 import pydantic
 import pytest
 
-from addons.objects.tests.stepper import Notes, Stepper
+from addons.objects.tests.support.stepper import Notes, Stepper
 from addons.objects.tests.support.values.samples import BERLIN, Account, Color, Debt
 from raftify_objects import command
 from raftify_objects.errors import KeyReused

@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 from pydantic import Field
 
-from addons.objects.tests.stepper import Notes, Stepper
+from addons.objects.tests.support.stepper import Notes, Stepper
 from raftify_objects import Index, Table, command, context, index
 from raftify_objects.jobs.timers import sweeps
 from raftify_objects.state.transaction import StateTransaction

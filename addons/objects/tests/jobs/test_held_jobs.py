@@ -9,8 +9,8 @@ from datetime import timedelta
 
 import pytest
 
-from addons.objects.tests.stepper import Notes, Stepper
 from addons.objects.tests.support.states import Members, replicated
+from addons.objects.tests.support.stepper import Notes, Stepper
 from raftify_objects import Scheduled, StoredAs, Table, command, context, effect
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.state.jobs.effects import EFFECTS

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import pytest
 
-from addons.objects.tests.stepper import Notes, Stepper
+from addons.objects.tests.support.stepper import Notes, Stepper
 from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.errors import ConfigError, OutcomeUnknown, UnsupportedCommand
 from raftify_objects import Client, StoredAs, command

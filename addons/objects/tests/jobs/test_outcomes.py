@@ -12,8 +12,8 @@ import pytest
 from msgspec import msgpack, structs
 from pydantic import BaseModel
 
-from addons.objects.tests.stepper import Notes, Stepper
 from addons.objects.tests.support.states import line_of
+from addons.objects.tests.support.stepper import Notes, Stepper
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import ConfigError

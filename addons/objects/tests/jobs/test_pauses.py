@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
-from addons.objects.tests.stepper import Notes, Stepper
+from addons.objects.tests.support.stepper import Notes, Stepper
 from raftify_objects import EffectFailure, command, context, effect
 from raftify_objects.jobs import interventions
 from raftify_objects.jobs.claims import Claim, decode_claimed

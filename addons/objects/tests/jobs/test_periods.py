@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from addons.objects.tests.stepper import START, Notes, Stepper
+from addons.objects.tests.support.stepper import START, Notes, Stepper
 from raftify.errors import ConfigError
 from raftify_objects import Cron, command, context
 from raftify_objects.jobs.claims import Claim, decode_claimed

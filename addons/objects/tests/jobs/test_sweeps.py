@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from addons.objects.tests.stepper import Notes, Stepper
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated, spend
+from addons.objects.tests.support.stepper import Notes, Stepper
 from raftify_objects import CommandFailed, Migration, StoredAs, Table, command, context
 from raftify_objects.cli.jobs import _described, _print_job
 from raftify_objects.jobs.interventions import Operate

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 import pytest
 
-from addons.objects.tests.stepper import START, Notes, Stepper
+from addons.objects.tests.support.stepper import START, Notes, Stepper
 from raftify import QueryFailed
 from raftify.errors import ConfigError
 from raftify_objects import EffectFailure, StoredAs, command, context, effect, query

@@ -73,7 +73,7 @@ async def test_a_recovery_skips_the_revisions_of_the_lost_clusters(
 @pytest.mark.slow
 @replicated(Ledger)
 async def test_a_call_that_stops_each_leader_ends_after_three_attempts(members: Members) -> None:
-    # With threads, the limit is two (`addons/objects/tests/test_threads.py`).
+    # With threads, the limit is two (`addons/objects/tests/leader/test_threads.py`).
     for node in members.callers:
         node.machine.lacks_isolation = False
     client = SimulatedClient(Ledger, members.cluster).with_options(timeout=60)

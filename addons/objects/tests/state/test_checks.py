@@ -24,7 +24,7 @@ from pydantic import (
     field_validator,
 )
 
-from addons.objects.tests.stores import Scripted, Store
+from addons.objects.tests.support.stores import Scripted, Store
 from raftify import ConfigError, QueryFailed
 from raftify_objects import CommandFailed, State, Table, command, context, query
 from raftify_objects.store.records import Changes

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from addons.objects.tests.stores import Scripted, Store
+from addons.objects.tests.support.stores import Scripted, Store
 from raftify_objects import CommandFailed, command, context, query
 
 

@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple, NotRequired, TypedDict
 import pytest
 from pydantic import BaseModel, ConfigDict
 
-from addons.objects.tests.stores import Scripted, Store
+from addons.objects.tests.support.stores import Scripted, Store
 from raftify_objects import CommandFailed, StoredAs, Table
 
 

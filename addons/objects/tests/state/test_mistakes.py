@@ -11,7 +11,7 @@ from typing import Annotated
 import pytest
 from pydantic import Field
 
-from addons.objects.tests.stores import CONTEXT, Records
+from addons.objects.tests.support.stores import CONTEXT, Records
 from raftify import ConfigError
 from raftify_objects import CommandFailed, State, Table, command, context
 from raftify_objects.state.definition import definition_of

@@ -9,7 +9,7 @@ from typing import Any, NotRequired, TypedDict
 import pytest
 from pydantic import create_model
 
-from addons.objects.tests.stores import CONTEXT, Records
+from addons.objects.tests.support.stores import CONTEXT, Records
 from raftify import UnsupportedCommand
 from raftify.errors import OutcomeUnknown, QueryFailed
 from raftify_objects import State, StoredAs, Table, command, query

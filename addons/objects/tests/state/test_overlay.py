@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from addons.objects.tests.stores import Records
+from addons.objects.tests.support.stores import Records
 from raftify_objects.store.overlay import Overlay
 from raftify_objects.store.records import Changes
 

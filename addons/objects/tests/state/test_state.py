@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from addons.objects.tests.stores import CONTEXT, Records
+from addons.objects.tests.support.stores import CONTEXT, Records
 from raftify.errors import ConfigError
 from raftify_objects.errors import CommandFailed
 from raftify_objects.state.context import context

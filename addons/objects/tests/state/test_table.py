@@ -15,7 +15,7 @@ from typing import Any, Literal
 import pytest
 from msgspec import msgpack
 
-from addons.objects.tests.stores import Records, Scripted, Store
+from addons.objects.tests.support.stores import Records, Scripted, Store
 from raftify.errors import ConfigError
 from raftify_objects.errors import CommandFailed
 from raftify_objects.state import context

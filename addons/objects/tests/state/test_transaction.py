@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec import msgpack
 
-from addons.objects.tests.stores import CONTEXT, Scripted, Store
+from addons.objects.tests.support.stores import CONTEXT, Scripted, Store
 from raftify.errors import ConfigError, QueryFailed, StorageCorrupted, UnsupportedCommand
 from raftify_objects.errors import CommandFailed
 from raftify_objects.state import context as scopes

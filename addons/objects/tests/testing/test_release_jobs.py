@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from addons.objects.tests.imports import list_modules
+from addons.objects.tests.server.imports import list_modules
 from raftify.testing import CheckFailed
 from raftify_objects import (
     Locks,

@@ -20,8 +20,8 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
-from addons.objects.tests.stores import CONTEXT, Records
 from addons.objects.tests.support.states import NotEnoughMoney
+from addons.objects.tests.support.stores import CONTEXT, Records
 from addons.objects.tests.values.calls import method, taking
 from raftify import ConfigError, UnsupportedCommand
 from raftify_objects import State, StoredAs, Table, command

@@ -11,7 +11,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from addons.objects.tests.json_calls.kiosk import Kiosk, SoldOut
+from addons.objects.tests.api.json_calls.kiosk import Kiosk, SoldOut
 from addons.objects.tests.support.states import Members, replicated, spend
 from raftify.callers import Caller
 from raftify.cli.main import make_parser

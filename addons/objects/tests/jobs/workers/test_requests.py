@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import pytest
 from msgspec import Meta, msgpack, structs
 
-from addons.objects.tests.stepper import Notes, Stepper
+from addons.objects.tests.support.stepper import Notes, Stepper
 from raftify.errors import ConfigError, Rejected
 from raftify_objects import EffectFailure, command, context, effect
 from raftify_objects.api.worker import decode_answer, decode_taken

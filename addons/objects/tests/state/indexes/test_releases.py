@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from addons.objects.tests.stores import CONTEXT, Scripted, Store
 from addons.objects.tests.support.states import Members, all_records, replicated
+from addons.objects.tests.support.stores import CONTEXT, Scripted, Store
 from raftify import ConfigError
 from raftify.errors import Upgrading
 from raftify.testing import CheckFailed

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from addons.objects.tests.imports import Imports
+from addons.objects.tests.server.imports import Imports
 from raftify import Config
 from raftify_objects import Client
 from raftify_objects.state.transaction import DEFAULT_MAX_PROPOSAL_BYTES, DEFAULT_PROPOSAL_TIMEOUT
@@ -33,7 +33,7 @@ LARGE = ("grpc", "google.protobuf", "raftify.")
 async def test_the_children_of_serve_load_neither_grpc_nor_raft(tmp_path: Path) -> None:
     address = free_address()
     async with program(
-        "-m", "raftify.cli.main", "serve", "addons.objects.tests.imports:Imports",
+        "-m", "raftify.cli.main", "serve", "addons.objects.tests.server.imports:Imports",
         f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}",
     ) as server:  # fmt: skip
         await read_until(server, "node 1 serves")
@@ -44,7 +44,7 @@ async def test_the_children_of_serve_load_neither_grpc_nor_raft(tmp_path: Path) 
             of_effects = await client.read(Imports.of_effects)
             of_queries = await client.read(Imports.of_queries)
     for modules in (of_commands, of_effects, of_queries):
-        assert "addons.objects.tests.imports" in modules
+        assert "addons.objects.tests.server.imports" in modules
         large = {name for name in modules if name.startswith(LARGE)} - ALLOWED_WIRE
         assert {name for name in large if not name.startswith(ALLOWED)} == set()
 

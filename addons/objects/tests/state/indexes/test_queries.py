@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from addons.objects.tests.stores import Scripted, Store
+from addons.objects.tests.support.stores import Scripted, Store
 from raftify import ConfigError, QueryFailed
 from raftify_objects import CommandFailed, Index, NotUnique, Table, command, context, index
 from raftify_objects.state.definition import definition_of

@@ -12,8 +12,13 @@ from typing import Any
 
 import pytest
 
+from addons.objects.tests.jobs.workers.studio import (
+    Darkroom,
+    develop_photo,
+    frame_photo,
+    mail_photo,
+)
 from addons.objects.tests.support.states import stored_job
-from addons.objects.tests.workers.studio import Darkroom, develop_photo, frame_photo, mail_photo
 from raftify import Config, TlsConfig
 from raftify.cli.main import EXIT_OK, EXIT_USAGE
 from raftify.concurrency.tasks import settle
@@ -30,7 +35,7 @@ from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 
 pytestmark = pytest.mark.real
-MODULE = "addons.objects.tests.workers.studio"
+MODULE = "addons.objects.tests.jobs.workers.studio"
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 Each change is made in both systems. SQLite has no unique index here, because it would check each
 statement. The model counts the duplicates instead.
 
-    python -m addons.objects.tests.indexes.sqlite_model 300
+    python -m addons.objects.tests.state.indexes.sqlite_model 300
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from enum import Enum
 from random import Random
 from typing import Annotated, Any, NamedTuple
 
-from addons.objects.tests.stores import CONTEXT, Records
+from addons.objects.tests.support.stores import CONTEXT, Records
 from raftify.errors import Upgrading
 from raftify_objects import Index, Matches, NotUnique, State, StoredAs, Table, command, index
 from raftify_objects.errors import UpgradeRefused

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from addons.objects.tests.indexes.sqlite_model import Model
+from addons.objects.tests.state.indexes.sqlite_model import Model
 from raftify_objects.state.tables import indexed_table
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 import pytest
 
-from addons.objects.tests.json_calls.kiosk import Kiosk
+from addons.objects.tests.api.json_calls.kiosk import Kiosk
 from raftify import Config, TlsConfig, create_client
 from raftify.errors import ConfigError, DeadlineExceeded, PermissionDenied, RejectEntry
 from raftify.transport.connection.authority import Authority
