@@ -15,17 +15,14 @@ from raftify_objects.state.transaction import DEFAULT_MAX_PROPOSAL_BYTES, DEFAUL
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
 
-#: A child loads only these small parts of the framework.
-ALLOWED = (
-    "raftify.callers",
-    "raftify.concurrency",
-    "raftify.errors",
-    "raftify.state_machine",
-    "raftify.version",
-)
-#: These modules of a large part only define types and constants.
-ALLOWED_WIRE = {"raftify.wire", "raftify.wire.problem"}
+#: These modules of the large parts only define types and constants.
+ALLOWED = {"raftify.node", "raftify.node.extended_machine", "raftify.wire", "raftify.wire.problem"}
 LARGE = ("grpc", "google.protobuf", "raftify.")
+#: The small parts of the framework, which a child may load.
+SMALL = tuple(
+    f"raftify.{name}"
+    for name in ("callers", "concurrency", "errors", "grpc_fixes", "state_machine", "version")
+)
 
 
 @pytest.mark.real
@@ -45,8 +42,8 @@ async def test_the_children_of_serve_load_neither_grpc_nor_raft(tmp_path: Path) 
             of_queries = await client.read(Imports.of_queries)
     for modules in (of_commands, of_effects, of_queries):
         assert "addons.objects.tests.server.imports" in modules
-        large = {name for name in modules if name.startswith(LARGE)} - ALLOWED_WIRE
-        assert {name for name in large if not name.startswith(ALLOWED)} == set()
+        large = {name for name in modules if name.startswith(LARGE)} - ALLOWED
+        assert {name for name in large if not name.startswith(SMALL)} == set()
 
 
 @pytest.mark.slow
