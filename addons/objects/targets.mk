@@ -17,7 +17,7 @@ test-objects: $(OBJECTS_VENV)/.integration ## run the tests of the add-on for re
 	$(PYTEST) $(OBJECTS_TESTS) -m "not release" $(ARGS)
 
 lint-objects: $(OBJECTS_VENV)/.lint ## check the imports and the types of that add-on
-	$(BIN)/lint-imports --no-cache --config $(OBJECTS)/pyproject.toml
+	$(BIN)/lint-imports --no-cache $(OBJECTS)/pyproject.toml
 	$(BIN)/mypy --config-file $(OBJECTS)/pyproject.toml
 
 generate: generate-objects
