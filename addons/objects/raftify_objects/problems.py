@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
-
-from raftify.wire.problem import Problem
 
 
 class ObjectsProblem(StrEnum):
@@ -34,13 +31,6 @@ class ObjectsProblem(StrEnum):
     #: Jobs need a command or an effect that the member's release lacks.
     CODE_OF_JOBS = "code of jobs"
     DEAD_LETTERS = "dead letters"
-
-
-@dataclass(frozen=True, slots=True)
-class LargeField(Problem):
-    """A problem that a child process sends. msgspec cannot decode the union in `Problem.kind`."""
-
-    kind: ObjectsProblem
 
 
 #: Failing code is no longer reported after some time, so its line must not say that the bug is
