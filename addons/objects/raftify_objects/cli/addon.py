@@ -22,10 +22,10 @@ from raftify.state_machine import AbstractStateMachine
 from raftify.storage import LogReader
 from raftify.wire.problem import Problem
 from raftify.wire.report import NodeReport, has_problem
-from raftify_objects.cli.call_parser import add_call
+from raftify_objects.cli.call.parser import add_call
+from raftify_objects.cli.describe.parser import add_records, add_tables
 from raftify_objects.cli.export.parser import add_export
-from raftify_objects.cli.jobs_parser import add_jobs, add_work
-from raftify_objects.cli.tables_parser import add_records, add_tables
+from raftify_objects.cli.jobs.parser import add_jobs, add_work
 from raftify_objects.cli.upgrade.check_upgrade import add_check_upgrade
 from raftify_objects.problems import ObjectsProblem
 
@@ -97,7 +97,7 @@ class ObjectsAddon(Addon):
         return problem.kind == ObjectsProblem.SHAPE
 
     def entry_text(self, log: LogReader | None) -> EntryText:
-        from raftify_objects.cli.entries import EntryTexts
+        from raftify_objects.cli.describe.entries import EntryTexts
 
         return EntryTexts(log).describe
 
@@ -120,7 +120,7 @@ class ObjectsAddon(Addon):
         return {"has_checked_records": has_checked_records}, text
 
     def advice_after_restore(self, directory: Path) -> str:
-        from raftify_objects.cli.entries import EntryTexts
+        from raftify_objects.cli.describe.entries import EntryTexts
 
         with LogReader.open(directory) as log:
             if not EntryTexts(log).has_records:
@@ -132,7 +132,7 @@ class ObjectsAddon(Addon):
         )
 
     def extend_status(self, status: ClusterStatus, observed: Observations) -> ClusterStatus:
-        from raftify_objects.cli.status import ObjectsStatus
+        from raftify_objects.cli.status.cluster import ObjectsStatus
 
         return ObjectsStatus.of(status, observed)
 
@@ -165,7 +165,7 @@ class ObjectsAddon(Addon):
 
 def _have_other_releases(observed: Observations, ids: Collection[int]) -> bool:
     """Return True if each of these members is known to lack the active release of its class."""
-    from raftify_objects.cli.releases import Release
+    from raftify_objects.cli.status.releases import Release
 
     leader = observed.leader()
     assert leader is not None

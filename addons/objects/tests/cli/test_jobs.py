@@ -19,8 +19,8 @@ from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.errors import PermissionDenied, RaftifyError
 from raftify.transport.connection.authority import Authority
 from raftify_objects import Cron, EffectFailure, Node, State, command, context, effect
-from raftify_objects.cli.jobs import _described, _print_job
-from raftify_objects.cli.tables import query_pages
+from raftify_objects.cli.describe.tables import query_pages
+from raftify_objects.cli.jobs.command import _described, _print_job
 from raftify_objects.jobs.operation import operate_request
 from raftify_objects.jobs.steps import Survived
 from raftify_objects.store.jobs import JobRecord, Jobs, JobState, Pauses

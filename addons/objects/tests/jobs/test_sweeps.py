@@ -13,7 +13,7 @@ import pytest
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated, spend
 from addons.objects.tests.support.stepper import Notes, Stepper
 from raftify_objects import CommandFailed, Migration, StoredAs, Table, command, context
-from raftify_objects.cli.jobs import _described, _print_job
+from raftify_objects.cli.jobs.command import _described, _print_job
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.timers import sweeps
 from raftify_objects.state.definition import definition_of

@@ -13,7 +13,7 @@ from addons.objects.tests.support.states import Members, SimulatedClient, all_re
 from raftify.errors import QueryFailed, UnsupportedCommand, Upgrading
 from raftify.testing.simulation import SimulatedNode
 from raftify_objects import Migration, State, StoredAs, Table, command, each, query
-from raftify_objects.cli.tables import needs_state_class
+from raftify_objects.cli.describe.tables import needs_state_class
 from raftify_objects.errors import UpgradeRefused
 from raftify_objects.host.service_calls import Leadership
 from raftify_objects.jobs.interventions import Operate

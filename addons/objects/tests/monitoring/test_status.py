@@ -11,7 +11,7 @@ from rich.console import Console
 
 from raftify.cli.status import show_status
 from raftify.wire.report import NodeReport
-from raftify_objects.cli.status import ObjectsStatus
+from raftify_objects.cli.status.cluster import ObjectsStatus
 from tests.monitoring.test_console import http, node  # noqa: F401 - fixtures
 from tests.monitoring.test_status import observe
 from tests.support.reports import event, report

@@ -37,7 +37,7 @@ from raftify.monitoring.poller import ClusterPoller
 from raftify.testing.simulation import SimulatedNode
 from raftify_objects import Migration, State, StoredAs, Table, command, context, effect
 from raftify_objects.api.json_calls import JsonCommands, read_json
-from raftify_objects.cli.releases import DataStatus
+from raftify_objects.cli.status.releases import DataStatus
 from raftify_objects.errors import ChangesLost, UpgradeRefused
 from raftify_objects.host.service_calls import Leadership
 from raftify_objects.leader.calls.json_calls import JsonAnswer

@@ -15,7 +15,7 @@ from addons.objects.tests.upgrades.rollouts import V1, V3, Store, has_no_rest, i
 from raftify.cli import status as command
 from raftify.cli.format import Decoders
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
-from raftify_objects.cli.status import ObjectsStatus
+from raftify_objects.cli.status.cluster import ObjectsStatus
 from raftify_objects.errors import UpgradeRefused
 from raftify_objects.upgrades.passes import StepLimits
 

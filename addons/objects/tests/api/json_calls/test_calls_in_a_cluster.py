@@ -25,7 +25,7 @@ from raftify.errors import (
 from raftify.testing.simulation import SimulatedNode
 from raftify_objects import Locks, command
 from raftify_objects.api.json_calls import JsonCommands, read_json, read_methods
-from raftify_objects.cli import call as command_line
+from raftify_objects.cli.call import command as command_line
 from raftify_objects.errors import CommandFailed, KeyReused
 from raftify_objects.leader.calls.json_calls import JsonAnswer
 from raftify_objects.state.definition import definition_of

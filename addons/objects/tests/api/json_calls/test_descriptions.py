@@ -9,7 +9,7 @@ import pytest
 
 from raftify_objects import NotUnique, State, query
 from raftify_objects.api.json_rpc import _status_of_exception
-from raftify_objects.cli.call import _print_method
+from raftify_objects.cli.call.command import _print_method
 from raftify_objects.host.grpc_services import StatusCode
 from raftify_objects.leader.calls.json_calls import JsonAnswer, _describe
 from raftify_objects.state.definition import definition_of

@@ -52,12 +52,12 @@ def _add_source(parser: argparse.ArgumentParser) -> None:
 
 
 def _tables(arguments: argparse.Namespace, _defaults: Decoders) -> None:
-    from raftify_objects.cli.tables import describe_tables  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.describe.tables import describe_tables  # noqa: PLC0415 - it delays the start
 
     describe_tables(arguments)
 
 
 def _records(arguments: argparse.Namespace, _defaults: Decoders) -> None:
-    from raftify_objects.cli.tables import describe_records  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.describe.tables import describe_records  # noqa: PLC0415 - it delays the start
 
     describe_records(arguments)

@@ -107,7 +107,7 @@ def add_work(commands: Commands) -> None:
 
 
 def _work(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    from raftify_objects.cli.work import run_worker  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.jobs.work import run_worker  # noqa: PLC0415 - it delays the start
 
     level = arguments.log_level.upper()
     as_json = arguments.log_format == "json"
@@ -123,12 +123,12 @@ def _work(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    from raftify_objects.cli.jobs import list_jobs  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.jobs.command import list_jobs  # noqa: PLC0415 - it delays the start
 
     asyncio.run(list_jobs(arguments))
 
 
 def _operate(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    from raftify_objects.cli.jobs import operate  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.jobs.command import operate  # noqa: PLC0415 - it delays the start
 
     asyncio.run(operate(arguments))

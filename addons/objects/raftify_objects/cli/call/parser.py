@@ -1,7 +1,7 @@
 """The arguments of `raftify-cli call`.
 
-`call.py` runs the command. It is imported only then, because it loads the replicated objects, which
-would delay the start of all other commands.
+`command.py` runs it. That module is imported only then, because it loads the replicated objects,
+which would delay the start of all other commands.
 """
 
 from __future__ import annotations
@@ -57,6 +57,6 @@ def add_call(commands: Commands) -> None:
 
 
 def _call(arguments: argparse.Namespace, _decoders: Decoders) -> int:
-    from raftify_objects.cli.call import call  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.call.command import call  # noqa: PLC0415 - it delays the start
 
     return asyncio.run(call(arguments))

@@ -5,7 +5,7 @@ records includes (`raftify_objects/store/pages.py`).
 
 `open_source` gives them one function that reads a page. For a cluster, it sends a query. For a data
 directory or a backup, it first builds the records (`rebuild.py`), and then answers the same query
-locally. The commands in `jobs.py` use it, too.
+locally. The commands in `jobs/command.py` use it, too.
 
 For example, `describe records --table accounts --limit 0` reads up to 1,000 records, prints them,
 and requests the records after the last key. Each page of a cluster is a separate read, so a long

@@ -8,7 +8,7 @@ from typing import Any, Final, Self
 from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus, Observations, StatusLine
 from raftify.wire.problem import Problem
 from raftify.wire.report import NodeReport
-from raftify_objects.cli.releases import DataStatus, Release
+from raftify_objects.cli.status.releases import DataStatus, Release
 from raftify_objects.problems import ObjectsProblem
 
 #: This is no `Problem`. It would never end on Windows, and so hide the other warnings.

@@ -31,7 +31,7 @@ from raftify.client import RaftServiceClient
 from raftify.errors import ConfigError, MalformedMessage, Rejected
 from raftify.errors.text import printable
 from raftify_objects.api.upgrading import run_through_upgrade
-from raftify_objects.cli.tables import (
+from raftify_objects.cli.describe.tables import (
     ReadPage,
     is_source_a_path,
     needs_state_class,

@@ -30,7 +30,7 @@ from raftify.errors import (
 )
 from raftify.errors.text import printable
 from raftify_objects.api.json_calls import JsonCommands, read_json, read_methods
-from raftify_objects.cli.tables import needs_state_class
+from raftify_objects.cli.describe.tables import needs_state_class
 from raftify_objects.leader.calls.json_calls import (
     JsonAnswer,
     MethodDescription,
