@@ -1,7 +1,24 @@
-"""The command line tool `raftify-cli`.
+"""The command line tool `raftify-cli`. `monitoring/addon.py` says how an add-on extends it.
 
-`main.py` is the program, and `commands/` has its commands. `repair/` has the commands for the
-runbooks, and `objects/` has the code for the data of a `State` class. `upgrade/` has
-`check-upgrade`, and `export/` has `export`. The other files contain the options and the output that
-the commands share.
+main.py                 the program, and its exit codes
+options.py              adds a command, and the arguments that the commands share
+profile.py              the defaults for the address and the credentials
+output.py               tables, JSON lines and progress reports
+format.py               converts entries and snapshots to text
+
+serve.py                `serve`
+status.py               `status` and `console`
+describe.py             `describe`, for a running node
+describe_directory.py   `describe logs` and `describe metadata`
+cluster.py              `member`, `init`, `transfer` and `snapshot`
+backup.py               `backup`, `verify` and `restore`
+
+repair_members.py       `member can-stop` and `member replace`
+repair_directory.py     the summary of a log, and `set-aside`
+repair_cluster.py       `survivor` and `check-restore`: the checks before a new cluster is created
+recover.py              `recover`
+
+bug_report.py           `bug-report`
+certs.py                `secret` and `certs`
+completion.py           `completion`
 """

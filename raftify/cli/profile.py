@@ -46,7 +46,7 @@ _DEFAULT_PROFILE: Final = "raftify/profile.toml"
 #: Matches an argument that is certainly an address, and no name: it has a port or a comma, or it is
 #: an IP address.
 _ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?|[\w.-]+,[^=/]+|(\d+(\.\d+){3}|\[[\w:.]+\])(,.*)?")
-#: Matches the argument after the name in `call`: a JSON object, or "-" for standard input.
+#: Matches the argument after the name in a command of the add-on: JSON, or "-" for standard input.
 _JSON_ARGUMENTS: Final = re.compile(r"\s*\{|-$")
 
 
@@ -140,7 +140,7 @@ class ProfileParser(argparse.ArgumentParser):
         """Exit if an option follows `--`, where argparse would take it for a name.
 
         `member block a:1 -- b --cluster-id bank` would not check the cluster. A single name is
-        accepted, because a job can have any name.
+        accepted, because a name can be any text.
         """
         names = args[args.index("--") + 1 :] if "--" in args else []
         if self.get_default("name_kind") and len(names) > 1:
@@ -169,10 +169,9 @@ class ProfileParser(argparse.ArgumentParser):
     def _is_name(self, args: list[str], at: int) -> bool:
         """Return True if `args[at]` looks like an address, but is a name. Exit if it can be both.
 
-        A machine without a name is called by its address, and a job can be called mail:17. So with
-        a default address, the user may mean three voters in `member change a:1 b:1 c:1`. If a:1
-        were taken as ADDR, the command would remove that machine. And `transfer a:1` would move
-        the leadership away from a:1.
+        A machine without a name is called by its address. So with a default address, the user may
+        mean three voters in `member change a:1 b:1 c:1`. If a:1 were taken as ADDR, the command
+        would remove that machine. And `transfer a:1` would move the leadership away from a:1.
 
         The kind of the next argument does not help, because a list can mix names and ids, as in
         `member remove a:1 3`.
@@ -202,7 +201,7 @@ class ProfileParser(argparse.ArgumentParser):
 
         `args` starts at the first positional argument. That argument is ADDR if it looks like an
         address, or if the command has no other positional argument. A word such as "b" is ADDR if
-        another positional argument follows, other than the JSON of `call`. A number,
+        another positional argument follows, other than `_JSON_ARGUMENTS`. A number,
         `ID=HOST:PORT`, `MODULE:NAME` and a path for the next parameter are not ADDR.
         """
         # The positional arguments of the command after ADDR.
@@ -213,7 +212,7 @@ class ProfileParser(argparse.ArgumentParser):
             return False
         following = args[1:][self._first_positional(args[1:]) :]
         is_followed = bool(following) and not _JSON_ARGUMENTS.match(following[0])
-        if is_followed and self.get_default("or_path"):  # as in `export backups/last out.db`
+        if is_followed and self.get_default("or_path"):  # ADDR can be a path there
             return True
         is_path = "/" in args[0] and ":" not in args[0] and others[0].type is Path
         if not is_followed or is_path or args[0].isdecimal() or "=" in args[0]:

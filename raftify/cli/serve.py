@@ -157,7 +157,7 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     config = _load_config(arguments)
     if arguments.console and arguments.http is None:
         raise ConfigError("--console needs a port: add --http HOST:PORT")
-    reject_links(Path(arguments.data_dir).absolute(), LOG_NAMES)  # before the children start
+    reject_links(Path(arguments.data_dir).absolute(), LOG_NAMES)  # before any code of the user runs
     # SIGUSR1 writes the stacks of all threads to standard error. Unlike `bug-report`, this works
     # while the event loop is blocked.
     if sys.platform != "win32":
@@ -203,7 +203,7 @@ def set_up_logs(name: str | None, level: str, *, as_json: bool) -> Any:
 
 
 def check_setup(setup: object) -> None:
-    """Raise ConfigError unless a child process can find `setup` by its name, and call it."""
+    """Raise ConfigError unless another process could find `setup` by its name, and call it."""
     function = inspect.unwrap(setup) if callable(setup) else None
     if inspect.isfunction(function) and not inspect.ismethod(setup):
         with suppress(TypeError):

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 _EPILOG: Final = """\
 exit codes:
   0  healthy
-  1  the cluster has a leader; it has a problem, or this machine cannot reach a member{}
+  1  the cluster has a leader; it has a problem, or this machine cannot reach a member{addon}
   2  invalid usage or arguments
   3  there is no leader, or this machine cannot find out
 """
@@ -88,7 +88,7 @@ def add_status(commands: Commands) -> None:
         "With --json, `has_leader` is null if the members that do not answer can have a leader. A "
         "safety check must not treat this as false.",
     )
-    status.epilog = _EPILOG.format(load_addon().help_text("status exit code"))
+    status.epilog = _EPILOG.format(addon=load_addon().help_text("status exit code"))
     add_address(status, timeout=1.0)
     mode = status.add_mutually_exclusive_group()
     mode.add_argument("--watch", action="store_true", help="update each second, until Ctrl-C")

@@ -1,4 +1,4 @@
-"""The log of a process that raftify owns: `raftify-cli serve`, `work`, and each of their children.
+"""The log of a process that raftify owns, such as that of `raftify-cli serve`.
 
 The log goes to standard error, as text or as JSON lines. A lasting fault could fill it with one
 warning. So an equal warning is logged at most three times in a minute, and its next line after that

@@ -25,7 +25,7 @@ def export_metrics(
     Any thread can scrape the registry. It can have several nodes; their label `address` differs.
 
     Args:
-        node: a `Raft`, a `Node` or the result of `serve`. It need not run yet.
+        node: a `Raft`, also in its blocking form. It need not run yet.
         registry: by default the global registry of prometheus_client.
 
     Raises:

@@ -30,7 +30,7 @@ async def serve_http(
     docs/operations/monitoring.md.
 
     Args:
-        node: a `Raft`, a `Node` or the result of `serve`.
+        node: a `Raft`, also in its blocking form.
         address: `host:port` to listen on.
         console: also serve the web console at `/`. It shows the state of all members.
         allowed_hosts: names under which a browser may open the console, besides IP addresses,

@@ -1,6 +1,6 @@
 """Finds the `NodeMonitor` of the public objects that run a node.
 
-`serve_http` and `export_metrics` accept a `Raft` or a `Node`, also in its blocking
+`serve_http` and `export_metrics` accept a `Raft` or the node of an add-on, also in its blocking
 form. They use only its monitor, which gives the health and the report of the node to any thread. An
 object without a monitor raises ConfigError.
 """
@@ -12,10 +12,10 @@ from raftify.errors import ConfigError
 
 
 def monitor_of(node: object) -> NodeMonitor:
-    """Return the monitor of a `Raft` or a `Node`, or of its blocking form."""
+    """Return the monitor of a node, or of its blocking form."""
     # Unwrap a blocking form first. Reading its attribute would wait for the event loop, and
     # `serve_http` calls this function on that loop.
     monitor = getattr(getattr(node, "__wrapped__", node), "monitor", None)
     if not isinstance(monitor, NodeMonitor):
-        raise ConfigError(f"pass a Raft or a Node, not {node!r:.60}")
+        raise ConfigError(f"pass a Raft or another node, not {node!r:.60}")
     return monitor

@@ -250,7 +250,7 @@ class NodeReport(Metrics):
             reach it), or "insecure" (nothing). Empty if its transport has no port.
         state_machine: the name of its class.
         has_digest: the state machine implements `digest`, so members can compare their states.
-        lacks_isolation: the code of a `State` class runs on threads, so its bugs can stop the node.
+        lacks_isolation: see `ExtensionAttributes`.
         waiting_for: what a node without a leader waits for.
         is_waiting_for_leader: `waiting_for` only says that a leader is missing. It names no other
             obstacle, such as a lost majority or wrong settings.
@@ -271,8 +271,7 @@ class NodeReport(Metrics):
         committed_as_leader: number of entries that this node has committed as the leader.
         log_bytes, available_bytes: the size of the log, and the space for further entries. Only
             the storage quota measures them.
-        counts: the `reported_counts` of the state machine. A `State` class reports its jobs and
-            its release here.
+        counts: the `reported_counts` of an add-on's state machine.
         queue: messages and calls that the node has not processed yet.
         latency: for "write" and "read", from a call on this node to its response or error. Also
             for "commit", "apply", "disk_sync", "snapshot" and "send". It is measured only while

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import subprocess
 import sys
 from datetime import datetime
@@ -11,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from addons.objects.tests.cli.talker import Talker
 from addons.objects.tests.support.states import Bank
-from raftify_objects import Client, State, command
+from raftify_objects import Client
 from tests.cli.test_serve import serve_beside_false_libraries
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
@@ -20,14 +20,7 @@ from tests.support.programs import program, read_until
 
 pytestmark = pytest.mark.real
 BANK = "addons.objects.tests.support.states:Bank"
-
-
-class Talker(State):
-    count: int = 0
-
-    @command
-    def talk(self) -> None:
-        logging.getLogger("talker").info("from the child")
+TALKER = "addons.objects.tests.cli.talker:Talker"
 
 
 @pytest.mark.slow
@@ -35,7 +28,7 @@ async def test_json_lines_of_the_node_and_of_its_child(tmp_path: Path) -> None:
     address = free_address()
     serve = ("serve", f"--address={address}", f"--cluster={address}", "--log-format=json")
     async with program(
-        "-m", "raftify.cli.main", *serve, f"{__name__}:Talker", f"--data-dir={tmp_path}"
+        "-m", "raftify.cli.main", *serve, TALKER, f"--data-dir={tmp_path}"
     ) as server:  # fmt: skip
         output = await read_until(server, f'"address": "{address}"}}')
         async with Client(Talker, cluster=address) as client:
@@ -72,7 +65,7 @@ async def test_a_class_and_a_release_that_cannot_use_its_data(
             assert (code, message in error) == (2, True), error
         server.terminate()
         assert await server.wait() == 0
-    other_class = [f"{__name__}:Talker", "--name=alpha"]
+    other_class = [TALKER, "--name=alpha"]
     async with program("-m", "raftify.cli.main", *serve, *other_class) as server:
         output = await read_until(server, f"alpha (node 1) runs at {address}, but Talker of node")
         assert "serves" not in output

@@ -42,7 +42,8 @@ def test_threads_are_shown_but_are_no_problem(has_threads: bool) -> None:
 @pytest.mark.parametrize("version", [1, 2])
 def test_the_table_has_the_releases_only_if_they_differ(version: int) -> None:
     other = report(2, counts=COUNTS | {"release_version": version})
-    show_status(Console(file=(output := io.StringIO())), status_of(report(1, counts=COUNTS), other))
+    status = status_of(report(1, counts=COUNTS), report(3, counts=COUNTS), other)
+    show_status(Console(file=(output := io.StringIO())), status)
     lines = output.getvalue().splitlines()
     assert lines[1:3] == [f"jobs: {JOBS}", "data: version 1, shape 0000000000000007"]
     assert ("v1 00000000" in output.getvalue()) == (version == 2)
