@@ -1,9 +1,8 @@
 """`raftify-cli serve`, which runs a node.
 
-`serve` runs a node of the state machine in its argument. It loads the settings,
-calls the function of `--setup`, configures the logs, and starts the node and the optional
-HTTP port. `serve` prints one line when the node has a
-leader and has caught up, and stops the node after SIGTERM or SIGINT.
+`serve` runs a node of the state machine in its argument. It loads the settings, calls the function
+of `--setup`, configures the logs, and starts the node and the optional HTTP port. `serve` prints
+one line when the node has a leader and has caught up, and stops the node after SIGTERM or SIGINT.
 
 A supervisor such as systemd restarts the process after a failure. That repairs most failures, but
 some restarts are useless. So `serve` reports these failures as ConfigError or StorageError, for

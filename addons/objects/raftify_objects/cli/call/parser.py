@@ -1,7 +1,7 @@
 """The arguments of `raftify-cli call`.
 
-`command.py` runs it. That module is imported only then, because it loads the replicated objects,
-which would delay the start of all other commands.
+`command.py` runs the command. That module is imported only then, because it loads the replicated
+objects, which would delay the start of all other commands.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The arguments of `raftify-cli jobs` and `raftify-cli work`.
 
-`raftify_objects/cli/jobs.py` and `raftify_objects/cli/work.py` run these commands. They are
-imported only then, because they load the replicated objects, which would delay the start of all
-other commands.
+`command.py` and `work.py` run these commands. They are imported only then, because they load the
+replicated objects, which would delay the start of all other commands.
 """
 
 from __future__ import annotations
