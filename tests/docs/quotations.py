@@ -105,7 +105,7 @@ def check_command_lines(pages: Iterable[Path], capsys: pytest.CaptureFixture[str
 def check_names(page: Path, package: Path) -> tuple[list[str], list[str]]:
     """Check the paths and the names of a page on the architecture. Return both.
 
-    A path is relative to `package`, or begins with `raftify/`. A name can be in either package.
+    A path is relative to `package`, or to the checkout if it begins with `raftify/`.
     """
     terms = CODE.findall(page.read_text(encoding="utf-8"))
     paths = [term for term in terms if PATH.fullmatch(term)]
