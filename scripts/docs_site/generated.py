@@ -42,7 +42,7 @@ def _paragraph(text: str) -> str:
     text = " ".join(text.split())
     text = _OPTION.sub(lambda found: f"`{found[1]}`" if found[1] else found[0], text)
     text = re.sub(r"^- ", "`-` ", text)  # it would begin a list
-    return re.sub(r"\bdocs/([\w/-]+\.md)", r"[](../\1)", text)
+    return re.sub(r"\b(?:addons/\w+/)?docs/[\w/-]+\.md", r"[](../../\g<0>)", text)
 
 
 def _definition(term: str, text: str) -> str:
