@@ -171,7 +171,7 @@ class AutomaticTransfer:
         """Return the seconds of the hold-down, which grows with the recent ones of `moves`."""
         return self._unit * _HOLD_DOWNS[sum(now - at < _MEMORY * self._unit for at in moves)]
 
-    def _has_waited(self, kind: ProblemKind, since: float, now: float) -> bool:
+    def _has_waited(self, kind: str, since: float, now: float) -> bool:
         """Return True if the hold-down of this leader has passed. It is suspect since `since`."""
         own_id = self._state.node_id
         healthy = self._transfer.healthy_voters()

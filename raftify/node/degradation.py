@@ -82,7 +82,7 @@ class ClusterHealth:
         self.degraded: dict[Problem, float] = {}
         self._suspects: set[int] = set()
         #: By member and kind: the comparisons in a row that have found it, and since when.
-        self._found: dict[tuple[int | None, ProblemKind], tuple[int, float]] = {}
+        self._found: dict[tuple[int | None, str], tuple[int, float]] = {}
 
     def update(self, members: Mapping[int, MemberHealth], known: Membership, now: float) -> None:
         """Compare `members`. Call it once in each round."""
@@ -95,7 +95,7 @@ class ClusterHealth:
             assert found.node_id is not None
             if found.kind in SLOW_LEADER:
                 self._suspects.add(found.node_id)
-            keys: list[tuple[int | None, ProblemKind]] = [(found.node_id, found.kind)]
+            keys: list[tuple[int | None, str]] = [(found.node_id, found.kind)]
             if found.kind is ProblemKind.LINK:
                 # With random loss, a member has one bad link in this round and two in the next.
                 # Both findings share a counter, so that the change does not restart the count.

@@ -19,9 +19,9 @@ import pytest
 
 import raftify
 from addons.objects.tests.locks.depot import Depot
-from raftify import blocking
 from raftify.blocking import loop_thread
 from raftify.errors import ConfigError
+from raftify_objects import blocking
 from raftify_objects.errors import LeaseLost
 from raftify_objects.locks.blocks import StateLock
 from tests.support.ports import free_address

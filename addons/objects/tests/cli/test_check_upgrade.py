@@ -14,11 +14,12 @@ from unittest.mock import Mock
 import pytest
 
 from addons.objects.tests.cli.shops import First
-from raftify import Config, blocking
+from raftify import Config
 from raftify.cli.main import main
 from raftify.config.secret import generate_secret
 from raftify.errors import ConfigError
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify_objects import blocking
 from raftify_objects.cli.upgrade import check_upgrade, trial
 from raftify_objects.state import context
 from tests.support.ports import free_address

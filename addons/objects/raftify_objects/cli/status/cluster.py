@@ -62,7 +62,8 @@ class MemberWithRelease(MemberStatus):
     release: Release | None = None
 
     def release_text(self) -> str | None:
-        return self.release and f"v{self.release.version} {self.release.shape[:8]}"
+        release = self.release
+        return f"v{release.version} {release.shape[:8]}" if release else None
 
 
 @dataclass(slots=True)
