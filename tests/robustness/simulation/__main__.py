@@ -12,7 +12,9 @@ from raftify.testing import fault_injection
 from tests.robustness.simulation.kinds import KINDS, load_run
 
 
-def main(arguments: Sequence[str], kinds: Mapping[str, str], package: str) -> int:
+def main(
+    arguments: Sequence[str], kinds: Mapping[str, str] = KINDS, package: str = __package__
+) -> int:
     """Execute fault runs; return the exit status. `package` is the name of the program."""
     if not arguments or arguments[0] not in kinds:
         sys.exit(f"the kind of run must be one of: {', '.join(kinds)}")
@@ -22,4 +24,4 @@ def main(arguments: Sequence[str], kinds: Mapping[str, str], package: str) -> in
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:], KINDS, __package__))
+    sys.exit(main(sys.argv[1:]))
