@@ -9,8 +9,7 @@ calls differ in the node that they use:
 - `inspect`, `metrics`, `read_state`, `make_snapshot`, `initialize` and `send_message` go to the
   first address that the client was given. They are not repeated.
 - A stale `query` prefers that address, but can use any member (`stale_reads.py`).
-- `get_cluster_view`, `get_peers` and `stream` prefer the leader, but can use any member. After an
-  error of a stream, the caller must open a new one, which then avoids that member.
+- `get_cluster_view` and `get_peers` prefer the leader, but can use any member.
 
 `endpoints.py` keeps the connections and finds the leader. `leader_call.py` decides about the
 repetitions, and `membership.py` has most calls that change the membership. With
@@ -23,9 +22,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from collections import Counter
 from collections.abc import (
-    AsyncGenerator,
     Awaitable,
     Callable,
     Generator,
@@ -33,8 +30,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from dataclasses import dataclass
-from typing import Final, Literal, Self, TypeVar, cast, overload
+from typing import Literal, Self, TypeVar, cast, overload
 
 from raftify.client.crash_guard import CrashGuard
 from raftify.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
@@ -55,9 +51,7 @@ from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
     NodeStopped,
-    NoLeader,
     OutcomeUnknown,
-    Overloaded,
     PeerRejected,
     PeerUnreachable,
     RaftifyError,
@@ -65,7 +59,6 @@ from raftify.errors import (
 from raftify.errors.arguments import as_list, check_bool, text
 from raftify.errors.arguments import seconds as checked_seconds
 from raftify.errors.effects import EarlierEffect
-from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
 from raftify.peers import (
     Address,
@@ -89,21 +82,6 @@ from raftify.wire.raft_service_pb2 import ProposeArgs
 from raftify.wire.report import Metrics, NodeReport, metrics_fields
 
 T = TypeVar("T")
-
-#: Each stream keeps one call waiting, and a connection may have only 500 calls. The rest stays free
-#: for the other calls of the client.
-MAX_STREAMS_PER_MEMBER: Final = 200
-
-
-@dataclass(slots=True, eq=False)
-class _OpenStream:
-    """One iteration of `RaftServiceClient.stream`."""
-
-    address: str
-    #: False while the program processes a message.
-    is_reading: bool = True
-    #: True after its member has failed `check_streams`.
-    is_behind: bool = False
 
 
 def create_client(
@@ -237,10 +215,6 @@ class RaftServiceClient(MembershipChanges):
         self._guard = CrashGuard(endpoints)
         self._spread = SpreadReads(endpoints, source) if spread_reads else None
         self._stale = StaleReads(endpoints, source)
-        #: The addresses at which a stream has failed. New streams avoid them until all have failed.
-        self._failed_streams: set[str] = set()
-        #: The open streams, as an ordered set.
-        self._streams: dict[_OpenStream, None] = {}
 
     def __await__(self) -> Generator[object, None, Self]:
         return self.__aenter__().__await__()
@@ -254,27 +228,6 @@ class RaftServiceClient(MembershipChanges):
     async def close(self) -> None:
         """Close all connections. Pending calls fail. A second call has no effect."""
         await self._endpoints.close()
-
-    def require_program(self, names: Sequence[str]) -> None:
-        """Use only nodes of one program. Call it before the first request.
-
-        Provisional: a minor release can change this method.
-
-        Another state machine could accept a request by mistake. So calls raise PeerRejected
-        if all addresses belong to other programs.
-
-        Args:
-            names: like `ExtensionAttributes.program_names`. The first name of the client must be
-                among those of the node, or the first name of the node among those of the client.
-        """
-        self._endpoints.program_names = tuple(text("name", n) for n in as_list("names", names))
-
-    def lacks_isolation(self) -> bool:
-        """Return True if a member has reported `AbstractStateMachine.lacks_isolation`.
-
-        Provisional: a minor release can change this method.
-        """
-        return self._endpoints.lacks_isolation()
 
     # -- proposals and reads ----------------------------------------------------------------
 
@@ -343,132 +296,8 @@ class RaftServiceClient(MembershipChanges):
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
         return Session(self.propose, self._timeout)
 
-    async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
-        """Send `data` to the leader's `Service`; return its result. `data` is not appended.
-
-        Provisional: a minor release can change this method.
-
-        It needs the role for `propose`, and is repeated in the same cases.
-
-        Raises:
-            UnsupportedCommand: the leader's program has no service.
-            RaftifyError: an error of the service, or one of those of `propose`.
-        """
-        wanted = data if type(data) is bytes else payload(data, "a request")
-        return await self._on_leader(
-            lambda node, remaining: node.request(wanted, timeout=remaining), timeout
-        )
-
-    def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
-        """Iterate over the messages of `Service.stream` on any member. Read-only clients may do so.
-
-        Provisional: a minor release can change this method.
-
-        The member sends a message only when the iteration asks for it. It closes the stream if the
-        iteration does not ask for 30 s. Nothing is repeated: after an error, open a new stream with
-        `data` that says where to continue. That stream uses another member. A client has at most
-        200 streams on each member, so that its other calls do not wait for them.
-
-        Raises:
-            ConfigError: `data` is not bytes. It can have up to 250 KiB.
-            PeerUnreachable, DeadlineExceeded, NodeStopped, NoLeader, ProposalDropped, Overloaded:
-                during the iteration. This member cannot serve the stream now.
-            UnsupportedCommand: the member's program has no service.
-            RaftifyError: an error of the service.
-        """
-        return self._stream(payload(data, "the request of a stream"))
-
-    async def _stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
-        endpoints, timeout = self._endpoints, self._attempt_timeout
-        started = endpoints.enter()
-        if endpoints.leader is None:
-            # The search finds the client's cluster and its members.
-            await endpoints.find_leader(PROBE_TIMEOUT)
-        # An address could belong to another program, also after it was that of a member.
-        rejection = endpoints.rejection_by_all(started)
-        if rejection and rejection.reason is ErrorReason.OTHER_PROGRAM:
-            raise rejection
-        if not endpoints.has_cluster():
-            raise rejection or NoLeader(f"found no member: {endpoints.describe_answers(started)}")
-        counts = Counter(stream.address for stream in self._streams)
-        addresses = [a for a in endpoints.addresses() if counts[a] < MAX_STREAMS_PER_MEMBER]
-        if not addresses:
-            raise Overloaded(
-                f"this client has {MAX_STREAMS_PER_MEMBER} streams or watches on each member: "
-                "share one between several readers, or use another client"
-            )
-        self._failed_streams.intersection_update(addresses)
-        if len(self._failed_streams) == len(addresses):
-            self._failed_streams.clear()
-        address = next(a for a in addresses if a not in self._failed_streams)
-        stream = _OpenStream(address)
-        self._streams[stream] = None
-        try:
-            part = await endpoints.node(address).read_stream("", data, timeout=timeout)
-            while part.stream_id:
-                if part.message is not None:
-                    stream.is_reading = False
-                    yield part.message
-                    stream.is_reading = True
-                if stream.is_behind:
-                    raise PeerUnreachable(f"{address} is behind the leader")
-                node = endpoints.node(address)
-                part = await node.read_stream(part.stream_id, b"", timeout=timeout)
-        except RaftifyError as error:
-            self._failed_streams.add(address)
-            if isinstance(error, DeadlineExceeded | PeerUnreachable | Overloaded):
-                # In a flood of unary calls, a search fails in the same way, but writes still work.
-                endpoints.mark_silent(address)
-            else:
-                endpoints.forget_leader(address)
-            raise
-        finally:
-            del self._streams[stream]
-
-    async def check_streams(self, query: bytes) -> None:
-        """Check that the members which serve this client's streams have caught up with the leader.
-
-        Provisional: a minor release can change this method.
-
-        A member that lags sends old messages, or none, without an error. So each such member must
-        answer the linearizable `query` from its state within `Config.request_timeout`. Otherwise
-        its streams fail with PeerUnreachable at their next step, and new streams avoid it.
-
-        Raises:
-            RaftifyError: a member did not answer. The other members were checked, too.
-        """
-        question = payload(query, "a query")
-        endpoints = self._endpoints
-        endpoints.enter()
-        # A stream that has failed a check stays open while its iteration pauses. It must not fail
-        # the later checks.
-        streams = [each for each in self._streams if each.is_reading or not each.is_behind]
-
-        async def check(address: str) -> RaftifyError | None:
-            try:
-                await endpoints.node(address).query(
-                    question, timeout=self._attempt_timeout, local=True
-                )
-            except Overloaded as error:  # this says nothing about the member's state
-                return error
-            except RaftifyError as error:
-                for stream in streams:
-                    stream.is_behind |= stream.address == address
-                return error
-            return None
-
-        addresses = sorted({stream.address for stream in streams})
-        for failure in await asyncio.gather(*map(check, addresses)):
-            if failure is not None:
-                raise failure
-
     async def query(
-        self,
-        data: bytes,
-        *,
-        stale: bool = False,
-        timeout: float | None = None,
-        can_crash: bool = False,
+        self, data: bytes, *, stale: bool = False, timeout: float | None = None
     ) -> bytes:
         """Return the response of the leader's state machine to a query, without a log entry.
 
@@ -479,25 +308,24 @@ class RaftServiceClient(MembershipChanges):
         Args:
             stale: let one member answer from its local state, which may be old. It is the first
                 one of the client's addresses that works and has data, or else another member.
-            can_crash: the query may freeze or end a member whose state machine `lacks_isolation`.
-                If such a member falls silent during the query, no other member gets it.
-                A minor release can change this argument.
 
         Raises:
             QueryFailed: the state machine has no `query`, or `query` raised an exception.
-            ProposalDropped: with `can_crash`, the member has fallen silent. Read again later.
             PeerUnreachable: with `stale`, no member with a usable state answered within `timeout`.
         """
+        return await self._query(data, stale, timeout, None)
+
+    def _query(
+        self, data: bytes, stale: object, timeout: float | None, guard: CrashGuard | None
+    ) -> Awaitable[bytes]:
+        """Start a query. An add-on passes `_guard` if the query can stop its member."""
         question = data if type(data) is bytes else payload(data, "a query")
-        guard = None
-        if can_crash is not False and check_bool("can_crash", can_crash):
-            guard = self._guard
         if stale is not False and check_bool("stale", stale):
-            return await self._stale.query(question, checked_seconds(timeout, self._timeout), guard)
+            return self._stale.query(question, checked_seconds(timeout, self._timeout), guard)
         if self._spread is not None:
             seconds = checked_seconds(timeout, self._timeout)
-            return await self._spread.query(question, seconds, guard, self._query_leader)
-        return await self._query_leader(question, timeout, guard)
+            return self._spread.query(question, seconds, guard, self._query_leader)
+        return self._query_leader(question, timeout, guard)
 
     def _query_leader(
         self, data: bytes, timeout: float | None, guard: CrashGuard | None

@@ -1,11 +1,11 @@
 """CrashGuard: keeps a query that may have stopped one member away from the other members.
 
 A read has no effect, so a client normally repeats it on another member if its response is lost. But
-a query can run code of an application in the member's process (`lacks_isolation` of the state
-machine). If that code holds the GIL or crashes, each repetition stops one more member, and one call
-stops the cluster. So such a query fails if its member has received it, and then falls silent. The
-client cannot tell this from another failure of the member during the query, which is more common.
-So the error is ProposalDropped: a later repetition by the program can help. Its reason
+a query of an add-on can run code of an application in the member's process (`lacks_isolation` of
+the state machine). If that code holds the GIL or crashes, each repetition stops one more member,
+and one call stops the cluster. So such a query fails if its member has received it, and then falls
+silent. The client cannot tell this from another failure of the member during the query, which is
+more common. So the error is ProposalDropped: a later repetition by the program can help. Its reason
 `RESPONSE_LOST` prevents the automatic repetition (`is_retryable`). If the connection breaks, and
 the member then answers a question, the query is repeated as usual.
 

@@ -121,7 +121,7 @@ class EndpointTracker:
         self, seeds: Sequence[str], config: Config, connect: Connect, cluster_id: str
     ) -> None:
         self.seeds = tuple(seeds)
-        #: See `RaftServiceClient.require_program`. Empty: any program.
+        #: The programs that an add-on accepts; see `ExtensionAttributes`. Empty: any program.
         self.program_names: tuple[str, ...] = ()
         #: The address of `leader`, or "".
         self.leader_address = ""

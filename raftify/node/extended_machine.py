@@ -29,10 +29,9 @@ class ExtensionAttributes:
         program_version: up to 256 bytes that identify the release of the program. Set it before the
             node is created. The leader prefers a successor with its own version.
         program_names: the name of the program, and then those of the programs that it extends.
-            Set them before the node is created. A client can check them with
-            `RaftServiceClient.require_program`.
+            Set them before the node is created. The add-on's client checks them.
         lacks_isolation: True if the node's process runs code of an application that could run in
-            child processes. `can_crash` of `RaftServiceClient.query` depends on it.
+            child processes. `CrashGuard` depends on it.
         name_in_errors: replaces the name of this class in error messages, for example if it wraps
             another class.
         reported_counts: up to 1,024 integers for `NodeReport.counts`, by name. They must not be

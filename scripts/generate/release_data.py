@@ -36,17 +36,17 @@ from tests.support.ports import free_address
 
 
 @contextmanager
-def last_call_saved(method: str, file: Path) -> Iterator[None]:
-    """Save the last call of `method` on the clients that the block creates."""
-    original = getattr(RaftServiceClient, method)
+def last_call_saved(owner: type, method: str, file: Path) -> Iterator[None]:
+    """Save the last call of `method` on the objects of the class `owner`."""
+    original = getattr(owner, method)
 
-    async def call(client: RaftServiceClient, data: bytes, **options: Any) -> bytes:
+    async def call(client: object, data: bytes, **options: Any) -> bytes:
         response: bytes = await original(client, data, **options)
         saved = {"method": method, "request": data.hex(), "response": response.hex()}
         file.write_text(json.dumps(saved))  # noqa: ASYNC240 - a few bytes
         return response
 
-    with patch.object(RaftServiceClient, method, call):
+    with patch.object(owner, method, call):
         yield
 
 
@@ -58,7 +58,7 @@ async def fill_machine(raft: Raft, address: str, call: Path) -> None:
     await raft.change_config(remove=[2])
     await raft.block_machines(["late"])
     await raft.propose(b"bob")
-    with last_call_saved("propose", call):
+    with last_call_saved(RaftServiceClient, "propose", call):
         async with create_client(address) as client:
             await client.session().propose(b"eve")
 

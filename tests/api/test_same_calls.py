@@ -17,7 +17,6 @@ ONLY_ON_NODE = {
 }
 ONLY_ON_CLIENT = {
     "send_message": {"store_id"},  # a client must prove that it is the sender
-    "query": {"can_crash"},  # a node sends its query to no other member
     **{name: {"timeout"} for name in ("get_peers", "inspect", "metrics")},  # a node does not wait
 }
 
@@ -37,5 +36,4 @@ def test_a_call_of_both_classes_has_one_signature(name: str) -> None:
 
 def test_the_other_calls_of_the_client_are_no_renamed_calls_of_a_node() -> None:
     own = {"addresses", "close", "get_cluster_view", "read_state", "set_peers"}
-    own |= {"check_streams", "lacks_isolation", "request", "require_program", "stream"}
     assert public_calls(RaftServiceClient).keys() - dir(Raft) == own

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -113,23 +112,6 @@ async def test_a_leader_that_answers_calls_but_no_questions_is_kept(
             await client.propose(b"x")
             assert now() - start == pytest.approx(0.4, abs=0.01)
             await asyncio.sleep(1)
-
-
-@virtual_time
-async def test_a_late_stream_does_not_keep_writes_from_a_leader_that_answers_no_questions(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cluster = FakeCluster()
-    async with cluster.client(1) as client:
-        await client.propose(b"first")
-        await asyncio.sleep(1)
-        monkeypatch.setattr(client._endpoints, "ask", lambda *_: asyncio.sleep(60))
-        monkeypatch.setattr(client._endpoints, "has_cluster", lambda: True)
-        late = AsyncMock(side_effect=DeadlineExceeded("late"))
-        monkeypatch.setattr(client._endpoints.leader, "read_stream", late, raising=False)
-        with pytest.raises(DeadlineExceeded):
-            await anext(client.stream(b""))
-        assert await client.propose(b"x") == b"applied x"
 
 
 @virtual_time

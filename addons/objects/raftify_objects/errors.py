@@ -22,6 +22,9 @@ A call raises `UnsupportedCommand` if the leader's class lacks the command or qu
 argument, or has another shape. A command also raises it if it would lose a stored value, because
 only one of the caller and the leader has the field.
 
+A `Client` raises `ProposalDropped` if a member that uses threads has failed during a query, which
+can be the fault of that query.
+
 The framework defines `CodeUnavailable`, `Upgrading` and `ShapeMismatch`, because its client asks
 another member or waits after them.
 """

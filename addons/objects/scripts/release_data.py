@@ -14,6 +14,7 @@ from pathlib import Path
 
 from addons.objects.tests.compatibility.programs import RELEASES, Depot, Shop
 from raftify_objects import Client, Node
+from raftify_objects.host.client_calls import ClientCalls
 from scripts.generate.release_data import last_call_saved, save_running_node, write_archive
 from tests.compatibility.programs import node_options
 from tests.support.cli_process import CliProcess
@@ -24,7 +25,7 @@ async def fill_objects(node: Node[Shop], address: str, call: Path) -> None:
     await node.with_options(key="first").call(Shop.order, "ann", Decimal("1.50"))
     await node.raft.make_snapshot()
     await node.call(Shop.order, "bob", Decimal("2.50"))
-    with last_call_saved("request", call):
+    with last_call_saved(ClientCalls, "request", call):
         async with Client(Shop, cluster=[address]) as client:
             await client.call(Shop.order, "eve", Decimal("3.50"))
 
@@ -42,7 +43,7 @@ async def fill_jobs(node: Node[Depot], address: str, call: Path) -> None:
             failed = [line for line in output.splitlines() if json.loads(line)["error"]]
         await cli.run_json("jobs", "pause", address)
     await node.raft.make_snapshot()
-    with last_call_saved("request", call):
+    with last_call_saved(ClientCalls, "request", call):
         async with Client(Depot, cluster=[address]) as client:
             await client.call(Depot.store, "eve", 1)
 

@@ -20,6 +20,7 @@ from raftify import RejectEntry, UnsupportedCommand
 from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, OutcomeUnknown, QueryFailed
 from raftify.sessions import OPEN_ENTRY
 from raftify_objects import CommandFailed
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.host.extension import calls_of
 from raftify_objects.leader import sessions
 from raftify_objects.prefixes import POSITION_QUERY
@@ -102,7 +103,7 @@ async def test_the_caller_learns_that_a_command_has_run_if_its_result_was_droppe
     members: Members,
 ) -> None:
     client = SimulatedClient(Bank, members.cluster)
-    send, attempts = client.client.request, list[bytes]()
+    send, attempts = ClientCalls(client.client).request, list[bytes]()
 
     async def lose_the_first_response(request: bytes, timeout: float | None) -> bytes:
         if request != OPEN_ENTRY:
@@ -113,7 +114,7 @@ async def test_the_caller_learns_that_a_command_has_run_if_its_result_was_droppe
         return response
 
     with (
-        patch.object(client.client, "request", lose_the_first_response),
+        patch.object(ClientCalls, "request", staticmethod(lose_the_first_response)),
         patch.multiple(sessions, _SMALL_RESULT_BYTES=0, MAX_SESSION_BYTES=0),
     ):
         client._connect(client.client)

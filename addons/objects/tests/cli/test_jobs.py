@@ -21,6 +21,7 @@ from raftify.transport.connection.authority import Authority
 from raftify_objects import Cron, EffectFailure, Node, State, command, context, effect
 from raftify_objects.cli.describe.tables import query_pages
 from raftify_objects.cli.jobs.command import _described, _print_job
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.jobs.operation import operate_request
 from raftify_objects.jobs.steps import Survived
 from raftify_objects.store.jobs import JobRecord, Jobs, JobState, Pauses
@@ -250,7 +251,7 @@ async def test_only_an_administrator_sees_the_arguments_and_errors_of_jobs(
             async with create_client(address, config=config) as client:
                 for forbidden in request, operate_request(Survived(1)):
                     with pytest.raises(PermissionDenied):
-                        await client.request(forbidden)
+                        await ClientCalls(client).request(forbidden)
                 page = await client.query(request)
                 status = repr((await client.inspect(), await client.get_cluster_view()))
             assert b"mail-0" in page
@@ -274,10 +275,10 @@ async def test_a_command_names_the_kind_of_cluster_that_it_needs(
 async def test_the_list_sends_no_request_to_another_kind_of_service() -> None:
     """Its handler could take the request for a write."""
     client = AsyncMock()
-    client.query.return_value = client.request.return_value = b"of another program"
+    client.query.return_value = b"of another program"
     with pytest.raises(RaftifyError):
         await query_pages(client)(PageRequest(has_jobs=True))
-    client.request.assert_not_called()
+    client._on_leader.assert_not_called()
 
 
 def test_a_name_is_quoted_for_the_shell(capsys: pytest.CaptureFixture[str]) -> None:

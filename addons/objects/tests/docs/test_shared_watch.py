@@ -12,8 +12,8 @@ import pytest
 from addons.objects.examples.booking import web as booking
 from addons.objects.examples.booking.theater import SEATS, Theater
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated
-from raftify.client.client import MAX_STREAMS_PER_MEMBER
 from raftify_objects import ChangesLost
+from raftify_objects.host.client_calls import MAX_STREAMS_PER_MEMBER
 
 #: More than one client can have watches on a cluster of one member.
 BROWSERS = MAX_STREAMS_PER_MEMBER + 50

@@ -29,6 +29,7 @@ from raftify.errors import (
     is_retryable,
 )
 from raftify.testing.simulation import SimulatedCluster
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.host.extension import calls_of
 from raftify_objects.host.service import Service
 from tests.support.simulation import follower, simulated
@@ -58,7 +59,7 @@ async def test_a_request_reaches_the_leader_from_each_caller(cluster: SimulatedC
     assert await request_on(other, b"b") == b"2"
     assert journal(other.raft) == [b"A", b"B"]
     async with cluster.client() as client:
-        assert await client.request(b"c") == b"3"
+        assert await ClientCalls(client).request(b"c") == b"3"
         assert await client.query(b"?") == b"?ABC"
     assert await other.raft.query(b"!") == b"!ABC"
     assert services[leader.raft.get_id()].callers == [Caller("", is_administrator=True)] * 3
@@ -79,12 +80,12 @@ async def test_another_exception_fails_only_its_call(cluster: SimulatedCluster) 
     services[raft.get_id()].errors = [KeyError("secret") for _ in range(3)]
     async with cluster.client() as client:
         with pytest.raises(OutcomeUnknown, match="`request` of the service failed: see the log"):
-            await client.request(b"a")
+            await ClientCalls(client).request(b"a")
         with pytest.raises(QueryFailed, match="`start_query` of the service failed: see the log"):
             await client.query(b"")
         with pytest.raises(QueryFailed, match="`stream` of the service failed: see the log"):
-            await anext(client.stream(b"0"))
-        assert await client.request(b"a") == b"1"
+            await anext(ClientCalls(client).stream(b"0"))
+        assert await ClientCalls(client).request(b"a") == b"1"
 
 
 @pytest.mark.parametrize("wrong", ["text", None])
@@ -112,7 +113,7 @@ async def test_a_result_that_is_not_bytes_fails_alone(
                 assert isinstance(error, QueryFailed)
                 assert message in str(error)
                 assert [(type(each), each) for each in others] == [(bytes, b"a")] * 2
-        messages = client.stream(b"")
+        messages = ClientCalls(client).stream(b"")
         assert await anext(messages) == b"a"
         with pytest.raises(QueryFailed, match=message):
             await anext(messages)
@@ -144,7 +145,7 @@ async def test_calls_wait_for_a_service_only_at_the_start(cluster: SimulatedClus
     node.start()
     raft = (await cluster.leader()).raft
     async with cluster.client() as client:
-        early = asyncio.gather(client.request(b"a"), client.query(b"?", stale=True))
+        early = asyncio.gather(ClientCalls(client).request(b"a"), client.query(b"?", stale=True))
         await asyncio.sleep(0.3)
         JournalService(raft)
         assert list(await early) == [b"1", b"?"]
@@ -156,9 +157,9 @@ async def test_calls_wait_for_a_service_only_at_the_start(cluster: SimulatedClus
 async def test_a_node_without_a_service_says_so(cluster: SimulatedCluster) -> None:
     async with cluster.client() as client:
         with pytest.raises(UnsupportedCommand, match="has no service"):
-            await client.request(b"a")
+            await ClientCalls(client).request(b"a")
         with pytest.raises(UnsupportedCommand, match="has no service"):
-            await anext(client.stream(b"0"))
+            await anext(ClientCalls(client).stream(b"0"))
 
 
 @simulated(1, machine=Echo)
@@ -167,9 +168,9 @@ async def test_each_handler_is_optional(cluster: SimulatedCluster) -> None:
     async with cluster.client() as client:
         assert await client.query(b"?") == b"?"
         with pytest.raises(UnsupportedCommand, match="has no `request`"):
-            await client.request(b"a")
+            await ClientCalls(client).request(b"a")
         with pytest.raises(UnsupportedCommand, match=r"has no `stream`: .* older release"):
-            await anext(client.stream(b"0"))
+            await anext(ClientCalls(client).stream(b"0"))
 
 
 def test_a_handler_that_could_not_answer_is_refused() -> None:
@@ -244,13 +245,13 @@ async def test_a_flood_of_requests_leaves_room_for_a_small_one_of_another_progra
         senders: dict[str, Any] = {
             "leader": calls_of(leader.raft),
             "follower": calls_of(other.raft),
-            "client": faulty,
+            "client": ClientCalls(faulty),
         }
         calls = [senders[flooder].request(bytes(size), timeout=5) for _ in range(70)]
         flood = asyncio.gather(*calls, return_exceptions=True)
         await asyncio.sleep(1)
         assert 0 < len(service.held) < 70
-        answered = asyncio.create_task(healthy.request(b"small", timeout=2))
+        answered = asyncio.create_task(ClientCalls(healthy).request(b"small", timeout=2))
         count = len(service.held)
         await cluster.until(lambda: answered.done() or len(service.held) > count)
         service.held[-1].set_result(b"done")
@@ -357,12 +358,12 @@ async def test_the_leader_knows_the_versions_and_prefers_its_own(
 async def test_an_idle_stream_stays_open(cluster: SimulatedCluster) -> None:
     services, leader = serve_all(cluster), await cluster.leader()
     async with cluster.client() as client:
-        await client.request(b"a")
-        messages = client.stream(b"0")
+        await ClientCalls(client).request(b"a")
+        messages = ClientCalls(client).stream(b"0")
         assert await anext(messages) == b"A"
         waiting = asyncio.ensure_future(anext(messages))
         await asyncio.sleep(100)
-        await client.request(b"b")
+        await ClientCalls(client).request(b"b")
         assert await waiting == b"B"
         assert services[leader.raft.get_id()].open_streams == 1
 
@@ -372,10 +373,10 @@ async def test_an_idle_stream_stays_open(cluster: SimulatedCluster) -> None:
 async def test_a_stream_continues_on_another_member(cluster: SimulatedCluster, fault: str) -> None:
     services, leader = serve_all(cluster), await cluster.leader()
     async with cluster.client() as client:
-        await client.request(b"a")
-        messages = client.stream(b"0")
+        await ClientCalls(client).request(b"a")
+        messages = ClientCalls(client).stream(b"0")
         assert await anext(messages) == b"A"
-        await client.request(b"b")
+        await ClientCalls(client).request(b"b")
         assert await anext(messages) == b"B"
         assert services[leader.raft.get_id()].open_streams == 1
         if fault == "cut off":
@@ -389,7 +390,7 @@ async def test_a_stream_continues_on_another_member(cluster: SimulatedCluster, f
             await anext(messages)
         assert is_retryable(failure.value) or failure.type is NodeStopped
         await client.read_index()
-        assert await anext(client.stream(b"1")) == b"B"
+        assert await anext(ClientCalls(client).stream(b"1")) == b"B"
 
 
 @simulated(1, machine=Journal)
@@ -408,8 +409,8 @@ async def test_a_stream_ends_before_the_transport_stops(cluster: SimulatedCluste
 async def test_streams_have_limits(cluster: SimulatedCluster) -> None:
     service = JournalService((await cluster.leader()).raft)
     async with cluster.client() as client:
-        await client.request(b"a")
-        unread = [client.stream(b"0") for _ in range(3)]
+        await ClientCalls(client).request(b"a")
+        unread = [ClientCalls(client).stream(b"0") for _ in range(3)]
         for messages in unread:
             await anext(messages)
         assert service.open_streams == 2
@@ -418,8 +419,8 @@ async def test_streams_have_limits(cluster: SimulatedCluster) -> None:
         reading = [asyncio.ensure_future(anext(messages)) for messages in unread[1:]]
         await asyncio.sleep(1)
         with pytest.raises(Overloaded, match="2 streams already"):
-            await anext(client.stream(b"0"))
-        await client.request(b"b")
+            await anext(ClientCalls(client).stream(b"0"))
+        await ClientCalls(client).request(b"b")
         assert await asyncio.gather(*reading) == [b"B", b"B"]
         await asyncio.sleep(31)
         assert service.open_streams == 0
@@ -429,17 +430,17 @@ async def test_streams_have_limits(cluster: SimulatedCluster) -> None:
 async def test_a_client_spreads_its_streams_and_keeps_capacity_for_calls(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftify.client.client.MAX_STREAMS_PER_MEMBER", 1)
+    monkeypatch.setattr("raftify_objects.host.client_calls.MAX_STREAMS_PER_MEMBER", 1)
     services = serve_all(cluster)
     async with cluster.client() as client:
-        await client.request(b"a")
-        streams = [client.stream(b"0") for _ in services]
+        await ClientCalls(client).request(b"a")
+        streams = [ClientCalls(client).stream(b"0") for _ in services]
         assert [await anext(stream) for stream in streams] == [b"A"] * 3
         assert [service.open_streams for service in services.values()] == [1] * 3
         with pytest.raises(Overloaded, match="1 streams or watches on each member"):
-            await anext(client.stream(b"0"))
+            await anext(ClientCalls(client).stream(b"0"))
         await streams[0].aclose()
-        streams[0] = client.stream(b"0")
+        streams[0] = ClientCalls(client).stream(b"0")
         assert await anext(streams[0]) == b"A"
         for stream in streams:
             await stream.aclose()

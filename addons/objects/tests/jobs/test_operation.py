@@ -18,6 +18,7 @@ from raftify.storage.interface import WriteBatch
 from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedNode
 from raftify_objects import EffectFailure, State, command, context, effect
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.jobs.claims import Claim
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.operation import operate_request
@@ -78,7 +79,7 @@ def counts(node: SimulatedNode[Any]) -> dict[str, int]:
 
 async def operate(members: Members, step: Operate) -> None:
     async with members.cluster.client() as client:
-        assert await client.request(operate_request(step)) == b""
+        assert await ClientCalls(client).request(operate_request(step)) == b""
 
 
 async def recover(members: Members, node: SimulatedNode[Any], *restore_ids: str) -> None:
@@ -241,7 +242,7 @@ async def test_foreign_bytes_are_no_steps(members: Members) -> None:
             *map(msgpack.encode, values),
         ):
             with pytest.raises(Rejected, match=r"invalid request|at most 200 bytes"):
-                await client.request(OPERATE_PREFIX + data)
+                await ClientCalls(client).request(OPERATE_PREFIX + data)
     assert all_records(node.machine) == before
 
 

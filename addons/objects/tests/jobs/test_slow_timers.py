@@ -15,6 +15,7 @@ import pytest
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated, spend
 from raftify.testing.simulation import SimulatedNode
 from raftify_objects import State, command, context, effect
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.operation import operate_request
 from tests.support.simulation import FEW_HEARTBEATS
@@ -103,7 +104,7 @@ async def call_for(members: Members, seconds: float) -> float:
 
 async def operate(members: Members, step: Operate, timeout: float | None = None) -> None:
     async with members.cluster.client() as client:
-        await client.request(operate_request(step), timeout=timeout)
+        await ClientCalls(client).request(operate_request(step), timeout=timeout)
 
 
 @replicated(Mill, invariants=False, raft_config=FEW_HEARTBEATS)

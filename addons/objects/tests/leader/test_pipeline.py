@@ -39,6 +39,7 @@ from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation.instrumentation import SimulatedWorker
 from raftify_objects import State, command
 from raftify_objects.errors import ChangesLost, CommandFailed
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.leader.executor import RECOVERY_STEP, Batch, Executor, ExecutorJob
 from raftify_objects.leader.sessions import Sessions
 from raftify_objects.state.context import DEFAULT_TIME_LIMIT
@@ -195,7 +196,7 @@ async def test_the_quota_does_not_reject_a_call_whose_first_attempt_can_take_eff
 
     async def delay_first_attempt(data: bytes, **options: Any) -> bytes:
         if delayed:
-            return await client.client.request(data, **options)
+            return await ClientCalls(client.client).request(data, **options)
         delayed.append(data)
         raise OutcomeUnknown("the connection broke")
 

@@ -15,6 +15,7 @@ from raftify.testing.simulation import SimulatedNode
 from raftify_objects import Migration, State, StoredAs, Table, command, each, query
 from raftify_objects.cli.describe.tables import needs_state_class
 from raftify_objects.errors import UpgradeRefused
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.host.service_calls import Leadership
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.operation import operate_request
@@ -378,7 +379,7 @@ async def test_releases_without_a_majority_are_not_taken_for_another_kind_of_clu
             pytest.raises(UnsupportedCommand, match=r"Install one release on a majority$"),
             needs_state_class(),
         ):
-            await client.request(operate_request(Operate("pause")))
+            await ClientCalls(client).request(operate_request(Operate("pause")))
 
 
 @replicated(Freezing, size=1)

@@ -28,6 +28,7 @@ from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedNode
 from raftify_objects import Change, Client, Node, State, Table, blocking, command, context, query
 from raftify_objects.errors import ChangesLost
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.host.extension import calls_of
 from raftify_objects.state.definition import definition_of
 from raftify_objects.store.records import ChangeEntry, Changes, Head, LoggedTransaction
@@ -220,7 +221,7 @@ async def test_the_member_applies_the_filter(members: Members) -> None:
         await client.watch(lambda hall: hall.notes, key="a", prefix="a")
     for data in (b"", b"\x94" + b"\x91" * 5000, b"\xdd\xff\xff\xff\xff"):
         with pytest.raises(UnsupportedCommand):
-            await anext(client.client.stream(data))
+            await anext(ClientCalls(client.client).stream(data))
     await client.client.close()
 
 
@@ -292,12 +293,14 @@ async def test_a_watch_is_not_connected_to_a_member_that_is_behind(
     cluster = members.cluster
     client = SimulatedClient(Bank, cluster)
     watches = [await client.watch() for _ in range(2)]
-    client.client._failed_streams = {leader.address, other.address}
+    ClientCalls(client.client)._streams.failed = {leader.address, other.address}
     waiting, unread = (asyncio.ensure_future(anext(watch)) for watch in watches)
     await deposit(members, leader, 1)
     first, _ = await asyncio.gather(waiting, unread)
     waiting = asyncio.ensure_future(anext(watches[0]))
-    assert {stream.address for stream in client.client._streams} == {behind.address}
+    assert {stream.address for stream in ClientCalls(client.client)._streams.open} == {
+        behind.address
+    }
     if fault == "lags":
         behind.stall(disk=False)
     else:
@@ -359,7 +362,7 @@ async def test_a_watch_waits_for_a_while_if_its_member_has_no_room(
     members: Members, monkeypatch: pytest.MonkeyPatch, refusals: int
 ) -> None:
     client = SimulatedClient(Bank, members.cluster)
-    watch, stream, left = await client.watch(), client.client.stream, [0] * refusals
+    watch, stream, left = await client.watch(), ClientCalls(client.client).stream, [0] * refusals
     await client.call(Bank.deposit, "ann")
 
     def refuse(data: bytes) -> AsyncIterator[bytes]:
@@ -367,7 +370,7 @@ async def test_a_watch_waits_for_a_while_if_its_member_has_no_room(
             return stream(data)
         raise Overloaded(f"no room {left.pop()}")
 
-    monkeypatch.setattr(client.client, "stream", refuse)
+    monkeypatch.setattr(ClientCalls, "stream", staticmethod(refuse))
     with pytest.raises(Overloaded) if refusals == 100 else nullcontext():
         assert await balances(watch, 1) == [1]
     await client.client.close()

@@ -43,6 +43,7 @@ from raftify.errors.text import printable
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify_objects.cli.rebuild import rebuilt_records
 from raftify_objects.errors import UpgradeRefused
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.shapes.shape import Shape
 from raftify_objects.store.pages import (
     MAX_PAGE_RECORDS,
@@ -121,7 +122,7 @@ def query_pages(client: RaftServiceClient) -> ReadPage:
             # first, because the service of another program could take the request for a write.
             if page.hides_arguments and page.records:
                 with suppress(PermissionDenied):
-                    return RecordPage.decode(await client.request(request.encode()))
+                    return RecordPage.decode(await ClientCalls(client).request(request.encode()))
             return page
 
     return read

@@ -39,6 +39,7 @@ from raftify_objects.cli.describe.tables import (
     query_pages,
     shape_of,
 )
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.jobs.interventions import DropResult, Operate
 from raftify_objects.jobs.operation import describe_pauses, operate_request
 from raftify_objects.store.jobs import (
@@ -304,7 +305,7 @@ async def _send(client: RaftServiceClient, arguments: argparse.Namespace, step: 
     with needs_state_class():
         request = operate_request(step)
         response = await run_through_upgrade(
-            lambda left: client.request(request, timeout=left), arguments.timeout
+            lambda left: ClientCalls(client).request(request, timeout=left), arguments.timeout
         )
     if is_failure(response):
         raise Rejected(failure_message(response))

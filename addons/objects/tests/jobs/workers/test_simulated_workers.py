@@ -25,6 +25,7 @@ from raftify.errors import CodeUnavailable, DeadlineExceeded, NoLeader, Rejected
 from raftify_objects import Migration, State, StoredAs, Table, command, context, each, effect
 from raftify_objects.api.member import Member
 from raftify_objects.api.worker import decode_taken
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.jobs.workers.due_jobs import due_jobs_request
 from raftify_objects.jobs.workers.requests import (
     GROUP_BYTES,
@@ -189,10 +190,10 @@ async def test_idle_workers_write_nothing_and_one_gets_a_new_job_at_once(members
 async def test_streams_that_take_no_job_delay_a_worker_only_briefly(members: Members) -> None:
     reader = members.cluster.client()
     request = encode_work_request(TakeJobs("encode_film", bytes(16), 1, 10))
-    group = decode_taken(await reader.request(request)).group
+    group = decode_taken(await ClientCalls(reader).request(request)).group
 
     async def take_signals() -> None:
-        async for _ in reader.stream(due_jobs_request("encode_film", group)):
+        async for _ in ClientCalls(reader).stream(due_jobs_request("encode_film", group)):
             pass
 
     readers = [asyncio.create_task(take_signals()) for _ in range(20)]
@@ -211,7 +212,9 @@ async def test_a_reader_of_streams_cannot_take_the_signals_of_workers(members: M
     reader = members.cluster.client()
 
     async def take_signals() -> None:
-        async for _ in reader.stream(due_jobs_request("encode_film", bytes(GROUP_BYTES))):
+        async for _ in ClientCalls(reader).stream(
+            due_jobs_request("encode_film", bytes(GROUP_BYTES))
+        ):
             pass
 
     readers = [asyncio.create_task(take_signals()) for _ in range(20)]
@@ -553,7 +556,7 @@ async def test_an_invalid_request_fails_alone(
     client = FaultyWorker(members)
     requests = [WORK_PREFIX + b"\xff", ADMINISTRATOR_PREFIX + WORK_PREFIX]
     *responses, _ = await asyncio.gather(
-        *map(client.client.request, requests), order(members, "a", 0)
+        *map(ClientCalls(client.client).request, requests), order(members, "a", 0)
     )
     await client.client.close()
     for response in responses:

@@ -58,6 +58,7 @@ from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
 from raftify.testing.simulation.trace import Trace
 from raftify_objects.api.caller import StateCaller
+from raftify_objects.host.client_calls import ClientCalls
 from raftify_objects.host.extension import calls_of
 from raftify_objects.jobs.interventions import Operate
 from raftify_objects.jobs.operation import operate_request
@@ -179,7 +180,7 @@ class _Caller(Actor):
 
     async def _unreliable_request(self, data: bytes, *, timeout: float | None) -> bytes:
         """Lose some connections. The attempt continues, and can arrive after its repetition."""
-        random, request = self._random, self._client.client.request
+        random, request = self._random, ClientCalls(self._client.client).request
         if random.random() > 0.2:
             return await request(data, timeout=timeout)
 
