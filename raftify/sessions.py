@@ -68,7 +68,7 @@ from raftify.errors.sessions import (
     too_many_sessions,
 )
 from raftify.errors.text import short_line
-from raftify.node.extended_machine import extension_attributes
+from raftify.extended_machine import extension_attributes
 from raftify.state_machine import AbstractStateMachine
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb

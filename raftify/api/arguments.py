@@ -18,7 +18,7 @@ from raftify.config.protection import check_protected, with_environment
 from raftify.config.secret import SecretTls
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool, check_int, short_repr
-from raftify.node.extended_machine import PersistentStateMachine, extension_attributes
+from raftify.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.peers import Address, check_machine_name, reachable_address, split_addresses
 from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
 from raftify.storage.interface import StableStorage

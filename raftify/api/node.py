@@ -81,6 +81,7 @@ from raftify.errors import (
 )
 from raftify.errors.text import line_logger
 from raftify.errors.timeouts import timed_out
+from raftify.extended_machine import extension_attributes
 from raftify.health.automatic_transfer import AutomaticTransfer
 from raftify.health.metrics import MetricsCollector
 from raftify.health.probes import HealthProbes
@@ -95,7 +96,6 @@ from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.backups import BackupSource
 from raftify.node.context import NodeContext, PeerAddresses
 from raftify.node.degradation import ClusterHealth
-from raftify.node.extended_machine import extension_attributes
 from raftify.node.extension import Extension, NodeParts
 from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer

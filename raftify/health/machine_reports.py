@@ -20,7 +20,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from raftify.errors.arguments import short_repr
-from raftify.node.extended_machine import ExtensionAttributes, extension_attributes
+from raftify.extended_machine import ExtensionAttributes, extension_attributes
 from raftify.state_machine import AbstractStateMachine
 from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import MAX_REPORT_ITEMS

@@ -26,11 +26,11 @@ from raftify.config.protection import security_of
 from raftify.core.types import Entry
 from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
 from raftify.errors.text import printable
+from raftify.extended_machine import extension_attributes
 from raftify.health.machine_reports import counts_of
 from raftify.health.problems import HealthMonitor
 from raftify.node.apply.applier import state_machine_payload
 from raftify.node.context import NodeContext
-from raftify.node.extended_machine import extension_attributes
 from raftify.node.loop.conf_applier import ConfChangeApplier
 from raftify.node.loop.proposals import RequestQueue
 from raftify.node.loop.quota import StorageQuota

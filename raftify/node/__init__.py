@@ -20,5 +20,4 @@ degradation.py        finds the members that are much slower than others
 periodic.py           the loops that call the parts at each tick, and check the log directory
 
 extension.py          the private class through which an add-on takes part in the node
-extended_machine.py   the base classes for the state machine of such an add-on
 """

@@ -13,8 +13,8 @@ from typing import Any, cast
 import pytest
 
 from raftify import Peer, Peers
+from raftify.extended_machine import ExtensionAttributes
 from raftify.health import problems
-from raftify.node.extended_machine import ExtensionAttributes
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import decode_report

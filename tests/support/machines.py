@@ -7,7 +7,7 @@ from collections import Counter
 from unittest.mock import patch
 
 from raftify.errors import RejectEntry
-from raftify.node.extended_machine import PersistentStateMachine
+from raftify.extended_machine import PersistentStateMachine
 from raftify.state_machine import AbstractStateMachine
 
 

@@ -51,7 +51,7 @@ from raftify.errors import (
     StateDiverged,
     StorageFull,
 )
-from raftify.node.extended_machine import PersistentStateMachine
+from raftify.extended_machine import PersistentStateMachine
 
 
 class StateVerdict(Enum):

@@ -66,11 +66,11 @@ from raftify.errors import (
     StateDiverged,
     StorageError,
 )
+from raftify.extended_machine import PersistentStateMachine
 from raftify.node.apply.applier import Applier, agreed_state, read_log
 from raftify.node.apply.condition import StateVerdict
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
-from raftify.node.extended_machine import PersistentStateMachine
 from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer
 from raftify.peers import label_of

@@ -62,9 +62,9 @@ from raftify.errors import (
     StorageFull,
 )
 from raftify.errors.reasons import decode_reason, encode_reason
+from raftify.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.node.apply.call_lock import CallLock
 from raftify.node.apply.condition import StateCondition
-from raftify.node.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.node.state import StateMachineCall
 from raftify.sessions import Rejection, SessionTable, file_header, split_snapshot
 from raftify.state_machine import (

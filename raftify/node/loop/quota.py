@@ -42,9 +42,9 @@ from typing import Final
 
 from raftify.core.types import EntryType, Message, MessageType
 from raftify.errors import QuotaExceeded, StorageError, StorageFull
+from raftify.extended_machine import PersistentStateMachine
 from raftify.node.apply.applier import EMPTY_PROPOSAL
 from raftify.node.context import NodeContext
-from raftify.node.extended_machine import PersistentStateMachine
 from raftify.node.leader_transfer import LeaderTransfer
 from raftify.peers import label_of
 from raftify.storage.backend import UNLIMITED, StorageSpace

@@ -14,8 +14,8 @@ from raftify.errors import (
     StateDiverged,
     StorageFull,
 )
+from raftify.extended_machine import PersistentStateMachine
 from raftify.node.apply.condition import StateCondition, StateVerdict
-from raftify.node.extended_machine import PersistentStateMachine
 from tests.support.machines import persistent_machine
 
 ERROR = StateDiverged("another digest", index=7)

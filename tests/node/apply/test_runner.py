@@ -21,8 +21,8 @@ from raftify.errors import (
     StateMachineError,
     StorageFull,
 )
+from raftify.extended_machine import PersistentStateMachine
 from raftify.node.apply.runner import StateMachineRunner
-from raftify.node.extended_machine import PersistentStateMachine
 from raftify.sessions import OPEN_ENTRY, SessionTable
 from raftify.state_machine import BinaryWriter, StreamingStateMachine
 from tests.support.machines import PlainTally, Tally, persistent_machine

@@ -43,10 +43,10 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raftify.errors import StorageCorrupted, StorageError
+from raftify.extended_machine import PersistentStateMachine
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
-from raftify.node.extended_machine import PersistentStateMachine
 from raftify.node.leader_transfer import LeaderTransfer
 
 #: The fields of `Checkpoint`.

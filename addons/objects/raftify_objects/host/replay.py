@@ -30,8 +30,8 @@ from typing import BinaryIO
 from raftify.callers import SESSION_PREFIX
 from raftify.core.types import Entry
 from raftify.errors import Compacted, ConfigError, RejectEntry, SnapshotOutOfDate, StorageCorrupted
+from raftify.extended_machine import PersistentStateMachine
 from raftify.node.apply.applier import state_machine_payload
-from raftify.node.extended_machine import PersistentStateMachine
 from raftify.sessions import SessionTable, split_snapshot
 from raftify.storage import LogReader
 from raftify.storage.history.backup_file import check_backup_argument, read_backup

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftify import Raft
-from raftify.node.extended_machine import ExtensionAttributes
+from raftify.extended_machine import ExtensionAttributes
 from raftify.testing.simulation import SimulatedCluster
 from raftify_objects.host.extension import ObjectsExtension, calls_of
 from raftify_objects.host.service import Service
