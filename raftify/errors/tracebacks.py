@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from raftify.errors.text import short_line
 
 _MAX_CHARACTERS: Final = 4000
-#: A text with a place is cut to these bytes, so that the place fits into the error of a job.
+#: A text with a place is cut to these bytes, so that the place fits into a short message.
 _TEXT_BYTES: Final = 900
 #: The folders whose frames are not the user's code. An add-on adds its own when it is imported.
 OWN_FOLDERS: Final = [f"{Path(__file__).parent.parent}{os.sep}"]

@@ -16,7 +16,7 @@ from tests.support.ports import free_address
 from tests.support.programs import program, read_until
 
 #: These modules of the large parts only define types and constants.
-ALLOWED = {"raftify.wire", "raftify.wire.problem"}
+ALLOWED = {"raftify.extended_machine", "raftify.wire", "raftify.wire.problem"}
 LARGE = ("grpc", "google.protobuf", "raftify.")
 #: The small parts of the framework, which a child may load.
 SMALL = tuple(
