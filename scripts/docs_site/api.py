@@ -20,15 +20,13 @@ class Reference:
         """Write the pages of the module `name`, and return its first page."""
         module = import_module(name)
         package = name.partition(".")[0]
-        errors = import_module(f"{package}.errors")
         # These modules are too large for one page. Each of their names has its own.
         is_large = name in (package, f"{package}.blocking")
         summary = details = ""
         for member in _public_names(module):
             value = getattr(module, member)
-            is_error = getattr(errors, member, None) is value
-            home = (
-                errors.__name__ if is_error else self._homes.setdefault((member, id(value)), name)
+            home = _errors_module(package, member, value) or self._homes.setdefault(
+                (member, id(value)), name
             )
             summary += f"   ~{home}.{member}\n"
             if home == name and is_large:
@@ -46,6 +44,12 @@ class Reference:
         path = self._directory / f"{page}.rst"
         path.write_text(f":orphan:\n\n{title}\n{'=' * len(title)}\n\n{text}", encoding="utf-8")
         return path
+
+
+def _errors_module(package: str, name: str, value: object) -> str | None:
+    """Return the module that describes `value` if it is an exception. The framework comes first."""
+    modules = "raftify.errors", f"{package}.errors"
+    return next((m for m in modules if getattr(import_module(m), name, None) is value), None)
 
 
 def _public_names(module: ModuleType) -> list[str]:

@@ -83,8 +83,17 @@ def _repair_signature(*event: Any) -> tuple[str | None, ...]:
     )
 
 
+def _choose_variant(_app: object, page: Any) -> None:
+    """Link a class of the framework in an add-on's signature to its asyncio or blocking variant."""
+    for link in page.findall(lambda node: node.tagname == "pending_xref"):
+        module = link.get("py:module") or ""
+        if module.startswith("raftify_") and link["reftarget"] in ("Raft", "RaftServiceClient"):
+            link["py:module"] = "raftify.blocking" if module.endswith(".blocking") else "raftify"
+
+
 def setup(app: Any) -> None:
     app.connect("source-read", _draw_diagrams)
     app.connect("source-read", _create_tabs)
+    app.connect("doctree-read", _choose_variant)
     app.connect("autodoc-process-signature", _repair_signature)
     app.connect("autodoc-process-docstring", _convert_docstring, priority=400)  # before napoleon

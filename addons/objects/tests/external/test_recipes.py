@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from tests.external.operations.containers import (
     run,
     run_first_stage,
 )
+from tests.external.operations.machines import Site
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
@@ -42,14 +44,25 @@ def test_the_manifests_match_their_schemas() -> None:
         assert "passed" in run("kubernetes-validate", "--strict", manifest)
 
 
-def test_compose_serves_locks(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+@pytest.fixture
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The /opt/raftify of the add-on's image."""
     installed = install_image(tmp_path_factory)
     instructions = instructions_of(ADDON / "deploy/container/Containerfile")
     run_first_stage(instructions, ADDON, tmp_path_factory.mktemp("addon"), installed)
     assert dict(instructions)["USER"] == IMAGE["USER"]
+    return installed
+
+
+@pytest.fixture
+def site(tmp_path: Path, installed: Path) -> Iterator[Site]:
     with closing(container_site(tmp_path, installed)) as site:
-        compose = Compose(site, Image(site, "ENV CLASS=raftify_objects:Locks"))
-        compose.up()
-        program = shlex.join([str(installed / "bin/python"), "-c", LOCK])
-        assert "has the lock\n" in compose.machines["node1"].run(program)
-        compose.down()
+        yield site
+
+
+def test_compose_serves_locks(site: Site, installed: Path) -> None:
+    compose = Compose(site, Image(site, "ENV CLASS=raftify_objects:Locks"))
+    compose.up()
+    program = shlex.join([str(installed / "bin/python"), "-c", LOCK])
+    assert "has the lock\n" in compose.machines["node1"].run(program)
+    compose.down()
