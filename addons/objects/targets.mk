@@ -51,10 +51,12 @@ bench-objects: $(OBJECTS_VENV)/.bench ## compare its speed; NAME=upgrades measur
 RELEASE_PARTS += check-versions-objects check-tests-objects check-external-objects \
   check-seeds-objects check-chaos-objects check-bit-flips
 OBJECTS_VERSIONS = build/objects/oldest/.test build/objects/newest/.test
+# The ignored folders have only slow tests, and import libraries that the group `test` lacks.
+OBJECTS_FAST = $(OBJECTS)/tests $(addprefix --ignore=$(OBJECTS)/tests/,docs examples tracing)
 
 check-versions-objects: $(OBJECTS_VERSIONS) ## the add-on's fast tests with other versions
-	$(MAKE) test VENV=build/objects/oldest ARGS=$(OBJECTS)/tests
-	$(MAKE) test VENV=build/objects/newest ARGS=$(OBJECTS)/tests
+	$(MAKE) test VENV=build/objects/oldest ARGS="$(OBJECTS_FAST)"
+	$(MAKE) test VENV=build/objects/newest ARGS="$(OBJECTS_FAST)"
 
 check-tests-objects: $(OBJECTS_VENV)/.release $(OBJECTS_VERSIONS) ## its `release` tests
 	$(RUN) pytest $(OBJECTS_TESTS) -m release $(ARGS)
