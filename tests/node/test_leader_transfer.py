@@ -30,9 +30,9 @@ class RejectingExecutor:
     def __init__(self) -> None:
         self.calls: list[tuple[int, float]] = []
 
-    async def submit(self, act: Callable[[Any, float], None], timeout: float) -> int:
+    async def submit(self, act: Callable[[Any, Any, float], None], timeout: float) -> int:
         future = asyncio.get_running_loop().create_future()
-        act(future, 0.0)
+        act(SimpleNamespace(transfer_leader=lambda *_: None), future, 0.0)
         self.calls.append((await future, timeout))
         raise ConfChangeRejected("rejected by the test")
 
@@ -48,7 +48,6 @@ def make_transfer(
     raw = SimpleNamespace(
         status=lambda: SimpleNamespace(progress=progress),
         progress=progress.get,
-        transfer_leader=lambda *_: None,
     )
     membership = Membership(conf_state=ConfState(voters=(1, 2, 3, 4, 6)))
     state = SimpleNamespace(is_leader=True, node_id=1, membership=membership, committed=committed)
