@@ -122,7 +122,7 @@ def add_serve(commands: Commands) -> None:
 def add_log_options(parser: argparse.ArgumentParser) -> None:
     """Add the arguments for `set_up_logs`."""
     add = parser.add_argument
-    add("--setup", metavar="MODULE:FUNCTION", help="runs in each process, for settings and logs")
+    add("--setup", metavar="MODULE:FUNCTION", help="runs at the start of a process, for logs")
     levels = ("debug", "info", "warning", "error")
     add("--log-level", choices=levels, default="info", help="default: info")
     add("--log-format", choices=("text", "json"), default="text", help="default: text")
@@ -265,7 +265,8 @@ def _create_machine(kind: Any, arguments: argparse.Namespace) -> AbstractStateMa
     """Return an instance of the state machine. Raises ConfigError."""
     if not (isinstance(kind, type) and issubclass(kind, AbstractStateMachine)):
         raise missing_addon(
-            f"{arguments.state} is not a subclass of raftify.AbstractStateMachine. Each other class"
+            f"{arguments.state} is not a subclass of raftify.AbstractStateMachine. Derive it from "
+            "that class. A replicated object"
         )
     try:
         signature_of(kind).bind()

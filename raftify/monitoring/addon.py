@@ -33,7 +33,8 @@ if TYPE_CHECKING:
 
 #: The import name of the add-on.
 ADDON_PACKAGE: Final = "raftify_objects"
-_INSTALL: Final = f"pip install raftify-objects=={VERSION}"
+#: The add-on is not in a package index, where a stranger could use its name.
+_INSTALL: Final = f"in a checkout of raftify {VERSION}, run `pip install ./addons/objects`"
 #: The add-on writes this file into a data directory at a clean stop. It has checksums.
 _CHECKSUM_FILE: Final = "records/CLEAN"
 
@@ -127,7 +128,7 @@ def load_addon() -> Addon:
         return Addon()
     assert entry.dist is not None
     name = f"the add-on {entry.dist.name} {entry.dist.version}"
-    advice = f"run `{_INSTALL}`, or uninstall it"
+    advice = f"uninstall it, or {_INSTALL}"
     if entry.dist.version != VERSION:
         raise ConfigError(f"{name} does not work with raftify {VERSION}: {advice}")
     try:

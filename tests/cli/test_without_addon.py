@@ -22,7 +22,7 @@ from tests.support.reports import event
 
 # ruff: noqa: F811 - the tests use the imported fixture
 
-INSTALL = f"pip install raftify-objects=={VERSION}"
+INSTALL = f"in a checkout of raftify {VERSION}, run `pip install ./addons/objects`"
 SERVE = "--address=a:1 --cluster=a:1 --data-dir=data"
 
 
