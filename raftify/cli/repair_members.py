@@ -6,9 +6,8 @@ that provably work. `can-stop` only reports the result. `replace` then removes t
 
 The commands poll all members. They note the time (`since`) and the commit index of the leader. A
 voter *works* if it has answered after `since`, runs, follows this leader and has had contact with
-it after `since`, has applied the noted index, and has no problem of a kind in `_FAULTS`. A problem
-that its state machine reports counts, too, unless it is a warning. The check is repeated until it
-succeeds, or until `--wait` has passed.
+it after `since`, has applied the noted index, and has no problem of a kind in `_FAULTS`. The check
+is repeated until it succeeds, or until `--wait` has passed.
 
 Example: the voters are a, b and c, the leader a has committed index 9, and the operator runs
 `member can-stop b`. The stopped b would still count for the quorum, so two of three voters must
@@ -20,8 +19,9 @@ Invariants:
 
 - An unknown answer is a failure. A voter that does not answer this machine does not count, and the
   check fails without a report of the leader or in a joint configuration.
-- A problem of an unknown kind counts like one of the state machine. Only an add-on that knows the
-  kind can decide otherwise.
+- A problem of an unknown kind counts, unless it is a warning. Only an add-on that knows the kind
+  can decide otherwise. A problem that the program has defined does not count: it is usually on all
+  members, and would prevent the restarts that install its correction.
 - `replace` changes only the membership that it has checked (`if_index`).
 - A name that no member has is an error, because a mistyped name would check the wrong voters. There
   are two exceptions: `--ignore-missing`, and a `replace` that names all voters.
@@ -49,7 +49,7 @@ from raftify.cli.output import print_result, print_warning
 from raftify.errors import ConfigError, Rejected
 from raftify.monitoring.addon import load_addon
 from raftify.peers import Membership
-from raftify.wire.problem import Problem, ProblemKind, is_of_state_machine
+from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import RunningState
 
 if TYPE_CHECKING:
@@ -162,7 +162,8 @@ def _fault(
     for problem in (*own, *_degradations(observed, node_id)):
         if problem.kind in _FAULTS:
             return f"has a problem with its {problem.kind}"
-        subject = is_of_state_machine(problem) and addon.fault_of(problem, observed, stopping)
+        is_unknown = not isinstance(problem.kind, ProblemKind)
+        subject = is_unknown and addon.fault_of(problem, observed, stopping)
         if subject:
             return f"has a problem with its {subject}"
     return "is behind" if report.applied < committed else ""

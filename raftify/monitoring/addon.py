@@ -99,7 +99,7 @@ class Addon:
         """For `member can-stop`: return the subject of a problem that counts, and otherwise "".
 
         Args:
-            problem: the state machine of a remaining voter reports it.
+            problem: a remaining voter reports it, and its kind is no `ProblemKind`.
             stopping: the members that stop without being removed.
         """
         return "" if problem.is_warning else problem.kind

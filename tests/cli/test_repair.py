@@ -96,7 +96,7 @@ def run(
         (HEALTHY | node(1, degraded=[HANGING]), "b", "c has a problem with its disk"),
         (HEALTHY | node(3, degraded=[STUCK]), "b", "c has a problem with its state machine"),
         (HEALTHY | node(1, degraded=[HANGING]), "c", ""),
-        (HEALTHY | node(3, problems=[event("program", 1)]), "b", "a problem with its program"),
+        (HEALTHY | node(3, problems=[event("program", 1)]), "b", ""),
         (HEALTHY | node(3, problems=[event("novelty", 1)]), "b", "a problem with its novelty"),
         (HEALTHY | node(3, problems=[event("novelty", 1)]), "c", ""),
         (HEALTHY | node(3, problems=[event("novelty", 1, is_warning=True)]), "b", ""),
