@@ -83,6 +83,8 @@ class Addon:
         """
         if (directory / _CHECKSUM_FILE).exists():
             raise missing_addon(f"the log in {directory} is valid, but the check of its other data")
+        if (directory / _CHECKSUM_FILE).parent.exists():
+            return {}, f"The log in {directory} is valid. The data of the add-on was not checked"
         return {}, ""
 
     def advice_after_restore(self, directory: Path) -> str:

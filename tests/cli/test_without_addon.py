@@ -115,8 +115,10 @@ def test_a_wait_cannot_know_the_end_of_an_upgrade(run: Run) -> None:
 
 def test_verify_does_not_approve_the_data_of_the_addon(run: Run, tmp_path: Path) -> None:
     create_survivor(tmp_path / "data")
-    (tmp_path / "data/records").mkdir()
     assert run("verify data", {}) == (0, "data is valid\n")
+    (tmp_path / "data/records").mkdir()  # after a crash, the add-on cannot check it either
+    code, output = run("verify data", {})
+    assert (code, "was not checked" in output) == (0, True)
     (tmp_path / "data/records/CLEAN").touch()
     code, output = run("verify data", {})
     assert (code, INSTALL in output) == (2, True)
