@@ -295,7 +295,9 @@ class RaftNode(Generic[Machine_co]):
             context, runner, self._applier, self._hash_check, self._snapshots, self.quota
         )
         self._removal = VoterRemoval(context, transfer, leader)
-        self._membership = MembershipChanger(context, self._conf_changes, self.quota, self._removal)
+        self._membership = MembershipChanger(
+            context, self._conf_changes.waiters, self.quota, self._removal
+        )
         self._joining = JoiningMembers(context, self._membership)
         self._own_membership = OwnMembership(context, leader)
         self._discovery = Discovery(context, cluster, self.random)
@@ -431,7 +433,7 @@ class RaftNode(Generic[Machine_co]):
             self.context,
             self.quota,
             self._requests,
-            self._conf_changes,
+            len(self._conf_changes.waiters),
             metrics,
             self._health,
             self._timeline,

@@ -71,7 +71,7 @@ from raftify.errors import (
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import timed_out
 from raftify.node.context import NodeContext
-from raftify.node.loop.conf_applier import ConfChangeApplier
+from raftify.node.loop.proposals import EntryWaiters
 from raftify.node.loop.quota import StorageQuota
 from raftify.peers import (
     MAX_BLOCKED_NAMES,
@@ -107,7 +107,7 @@ class MembershipChanger:
     def __init__(
         self,
         context: NodeContext,
-        conf_changes: ConfChangeApplier,
+        waiters: EntryWaiters[Membership],
         quota: StorageQuota,
         removal: VoterRemoval,
     ) -> None:
@@ -117,7 +117,7 @@ class MembershipChanger:
         self._executor = context.loop_executor
         self._activity = context.activity
         self._is_inactive = context.activity.is_inactive
-        self._waiters = conf_changes.waiters
+        self._waiters = waiters
         self._quota = quota
         self._removal = removal
 

@@ -31,7 +31,6 @@ from raftify.health.machine_reports import counts_of
 from raftify.health.problems import HealthMonitor
 from raftify.node.apply.applier import state_machine_payload
 from raftify.node.context import NodeContext
-from raftify.node.loop.conf_applier import ConfChangeApplier
 from raftify.node.loop.proposals import RequestQueue
 from raftify.node.loop.quota import StorageQuota
 from raftify.peers import Membership, fingerprint, label_of
@@ -67,7 +66,7 @@ def node_report(
     context: NodeContext,
     quota: StorageQuota,
     requests: RequestQueue,
-    conf_changes: ConfChangeApplier,
+    pending_conf_changes: int,
     metrics: Metrics,
     health: HealthMonitor,
     timeline: NodeTimeline,
@@ -106,7 +105,7 @@ def node_report(
         has_last_snapshot_failed=state.has_last_snapshot_failed,
         pending_proposals=len(requests.proposals),
         pending_reads=len(requests.reads),
-        pending_conf_changes=len(conf_changes.waiters),
+        pending_conf_changes=pending_conf_changes,
         queue=len(context.queue),
         last_backup_time=state.last_backup_time,
         **_program(cast("AbstractStateMachine", state.state_machine)),

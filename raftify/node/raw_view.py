@@ -5,6 +5,8 @@ So `NodeContext` has only this view, and mypy refuses a call such as `context.ra
 parts in `loop/` get the real object. Other parts queue a function, which receives it:
 
     context.queue.put_call(lambda raw: raw.campaign())
+
+Such a function must not keep its argument, because mypy cannot find a later use in another task.
 """
 
 from __future__ import annotations
