@@ -603,7 +603,7 @@ class RaftNode(Generic[Machine_co]):
             "applier": self._hash_check.run_applier(),
             "snapshots": self._snapshots.run(),
             "ticker": run_ticker(self.config.tick_interval, on_tick, self._probes.on_delay),
-            "finder": run_ticker(_BOOTSTRAP_INTERVAL, (self._bootstrap.on_tick,)),
+            "bootstrap": run_ticker(_BOOTSTRAP_INTERVAL, (self._bootstrap.on_tick,)),
         }
         if (extension := self.extension.run()) is not None:
             coroutines["extension"] = extension

@@ -13,7 +13,7 @@ A probe has no separate response. The next probe in the other direction *answers
 1 sends a probe at its time 10.000. Node 2 sends its next probe 0.6 s after the arrival, and returns
 both numbers in it (`echo` and `held`). Node 1 receives that probe at 10.602, so the round trip took
 2 ms. The same probe gives the difference of the wall clocks. The node also keeps the wall clock of
-each member relative to its own monotonic clock, for `ServiceCalls.majority_clock`. That value stays
+each member relative to its own monotonic clock, for `NodeContext.majority_clock`. That value stays
 valid when the member fails, when the wall clock of this node jumps, and when its machine is
 suspended.
 

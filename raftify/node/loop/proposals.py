@@ -87,7 +87,7 @@ T = TypeVar("T")
 #: Maximum number of proposals in one iteration of ReadyLoop, so that heartbeats are not delayed.
 _MAX_PROPOSALS_PER_ITERATION: Final = 4096
 #: A batch of more bytes must leave a sixteenth of `max_uncommitted_size` free. So a flood of large
-#: proposals does not keep small ones out, such as the renewals of leases.
+#: proposals does not keep small ones out.
 _SMALL_BYTES: Final = 4096
 #: The unapplied entries beyond those of one second. With fewer, a burst is split into small
 #: batches, which lowers the write rate. So the lower number applies only while `apply` is behind.

@@ -5,7 +5,7 @@ that already runs. These methods also need the roles and limits of the node's ow
 server has a `GrpcRouter` from the start, which looks up each call in a table. `serve` adds methods
 to it, and removes them. A second router, with a fixed table, serves the health checks.
 
-For example, a client calls "/raftify.StateService/Call". The router checks that the caller may
+For example, a client calls "/example.Shop/Call". The router checks that the caller may
 read, and counts the call (`limits.py`). Call is a *short* method: it is unary, and does not wait
 for other clients. So it first waits for a turn of its connection. Then the router reads the
 request, and runs the `GrpcMethod`. The method calls `check_writer`, writes, and returns the encoded

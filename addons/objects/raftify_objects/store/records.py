@@ -137,7 +137,8 @@ class Head(Struct, array_like=True, frozen=True):
     Attributes:
         id: the id of that entry. The next entry must have it as its `base`.
         revision: the number of the last transaction.
-        time: `context().now`, in seconds since the Unix epoch (`concurrency/wall_clock.py`).
+        time: `context().now`, in seconds since the Unix epoch
+        (`raftify/concurrency/wall_clock.py`).
         elapsed: `context().elapsed`, in seconds (`leader/clocks.py`).
         cluster_uid: of the cluster that has written the entry. After a recovery or a restore, it
             differs from that of the running cluster until the leader's first entry.

@@ -1,4 +1,4 @@
-"""What a program uses to declare and schedule jobs. `objects/jobs/` runs them.
+"""What a program uses to declare and schedule jobs. `raftify_objects/jobs/` runs them.
 
 scheduling.py  the jobs that a command schedules or cancels
 effects.py     `effect`
