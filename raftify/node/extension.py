@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from raftify.callers import Caller
-from raftify.errors import UnsupportedCommand
+from raftify.errors import PeerUnreachable, UnsupportedCommand
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.hash_check import HashCheck
 from raftify.node.apply.queries import Query, machine_queries
@@ -128,6 +128,8 @@ class Extension:
 
     async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
         """See `NodeApi.read_stream`."""
+        if stream_id:
+            raise PeerUnreachable(f"{self._state.label} does not have this stream")
         raise self._unsupported()
 
     async def leader_position(self, index: int, *, timeout: float) -> bytes:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from examples.support.children import TOP
 from tests.docs.pages.blocks import PAGES, compile_first_snippet, has_blocks, tabs_of
 from tests.docs.pages.reader import Reader
 from tests.support.pages import DOCS
@@ -28,6 +29,7 @@ WITH_BLOCKS = [page for page in PAGES if has_blocks(page) and page not in RUNBOO
 )
 async def test_a_reader_gets_the_shown_output(page: Path, tab: str, tmp_path: Path) -> None:
     async with Reader(tmp_path) as reader:
+        (reader.folder / "protos").symlink_to(TOP / "protos")  # one page lets its reader copy it
         await reader.follow(page, tab=tab)
 
 
