@@ -196,7 +196,7 @@ def test_without_pydantic_the_error_names_the_extra(monkeypatch: pytest.MonkeyPa
     taker = taking(int)
     monkeypatch.setitem(sys.modules, "pydantic", None)
     assert MethodJson(taker).parameters()[0].type == "int"
-    with pytest.raises(ConfigError, match=r"raftify-py\[pydantic\]"):
+    with pytest.raises(ConfigError, match=r"raftify-objects\[pydantic\]"):
         encoded(taker, '{"value": 1}')
 
 
