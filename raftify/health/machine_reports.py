@@ -65,7 +65,7 @@ def _accepted(reported: object, *, is_addon: bool) -> Problem:
 
     Readers trust the kinds of the node: they have no user data, and `status` derives its advice
     from them. So such a kind becomes the name of a problem of the program. Only the state machine
-    of an add-on can have kinds of its own.
+    of an add-on can have further kinds.
     """
     if not isinstance(reported, Problem):
         return _invalid("problems", f"has {short_repr(reported)}: use `Problem.of_program`")

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 #: The import name of the add-on.
 ADDON_PACKAGE: Final = "raftify_objects"
-#: The add-on is not in a package index, where a stranger could use its name.
+#: The add-on is not in a package index. Another package could have its name there.
 _INSTALL: Final = f"in a checkout of raftify {VERSION}, run `pip install ./addons/objects`"
 #: The add-on writes this file into a data directory at a clean stop. It has checksums.
 _CHECKSUM_FILE: Final = "records/CLEAN"

@@ -232,7 +232,8 @@ class SimulatedNode(Generic[Machine_co]):
             self.cluster.loop.kill(process)
             self.storage.crash(power_lost=False)
             raise
-        self.process, self.view.raft = process, self.runtime._raw.raft
+        self.process = process
+        self.view.raft = self.runtime._raw.raft
         self._ended = asyncio.Event()
         self.cluster.notify_start(self.view)
 
