@@ -14,10 +14,11 @@ not use it directly, but through `Raft`.
    It fails all pending requests, ends the tasks and the transport, and closes the state machine,
    the threads and the storage.
 
-Example: the program calls `quit` on the leader. The node tries to transfer its leadership, and
-finishes the queued writes to its log. It fails the pending requests with NodeStopped, and stops its
-transport. The applier gets some time for the committed entries, and `StopSnapshot` saves the state
-unless the state machine has its own files. Then the node closes the storage, and `run` returns.
+Example: the program calls `quit` on the leader. The node tries to transfer its leadership, waits
+for the results of the proposals in its log, and finishes the queued writes to that log. It fails
+the other pending requests with NodeStopped, and stops its transport. The applier gets some time for
+the committed entries, and `StopSnapshot` saves the state unless the state machine has its own
+files. Then the node closes the storage, and `run` returns.
 
 If `apply` raises instead, the node omits the transfer, the wait for the writes and the snapshot,
 and `run` raises the StateMachineError. A rejection by the cluster, such as NodeRemoved, is raised
@@ -39,9 +40,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -62,7 +64,7 @@ from raftify.cluster.removal import VoterRemoval
 from raftify.cluster.split_brain import SplitBrainCheck
 from raftify.concurrency.event_loop import boot_clock, keep_timers_running
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
-from raftify.concurrency.tasks import BackgroundTasks, cancel_and_wait, run_shielded
+from raftify.concurrency.tasks import BackgroundTasks, Deadline, cancel_and_wait, run_shielded
 from raftify.concurrency.threads import Executors
 from raftify.config import Config
 from raftify.config.config import initial_peers_of
@@ -627,6 +629,7 @@ class RaftNode(Generic[Machine_co]):
                 [*tasks.values(), stop], return_when=asyncio.FIRST_COMPLETED
             )
             self._raise_failure(done - {stop})
+            await self._finish_proposals(tasks.values())
             await self._finish_writes(tasks["storage"])
             # The stop is clean if the log is complete on the disk. A removed node never starts
             # again, so it needs no stop snapshot.
@@ -648,6 +651,28 @@ class RaftNode(Generic[Machine_co]):
             task.result()  # raises the exception that the task failed with
         if self._rejection is not None:
             raise self._rejection
+
+    async def _finish_proposals(self, tasks: Collection[asyncio.Task[None]]) -> None:
+        """Append no further proposal, and wait until the appended ones have their results.
+
+        Only committed entries get the full time, because a leader may have lost its quorum.
+        """
+        waiters = self._requests.proposals
+        self._requests.is_stopping = True
+        deadline = Deadline(self.config.shutdown_timeout)
+        problem = (
+            f"{self.state.label} stops before the entry is committed; it may still take effect"
+        )
+
+        def is_over() -> bool:
+            return not waiters or any(task.done() for task in tasks)
+
+        for limit in (self.config.election_timeout, math.inf):
+            with suppress(DeadlineExceeded):
+                timeout = min(limit, deadline.remaining())
+                await self.state.wait_until(is_over, timeout=timeout, what="the last results")
+            self._raise_failure(task for task in tasks if task.done())
+            waiters.fail_after(self.state.committed, partial(NodeStopped, problem))
 
     async def _finish_writes(self, storage_task: asyncio.Task[None]) -> None:
         """Wait until the storage thread has written all queued batches."""

@@ -470,15 +470,17 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
         A leader first transfers leadership to a voter that has caught up, which takes a few round
         trips and at most two election timeouts, or longer if all disks are slow. Without a suitable
-        voter it stops immediately. A candidate first waits for the result of its election, for at
+        voter it makes no transfer. A candidate first waits for the result of its election, for at
         most one election timeout. From this call on, the node accepts no leader transfer.
-        The node then takes a snapshot for its next start, within `Config.shutdown_timeout`.
-        Returns when the port, the threads and the storage are released. Pending calls fail with
-        NodeStopped. Cancelling this call does not prevent the stop.
+        The proposals that it has appended get their results, if they are committed within an
+        election timeout and applied within `Config.shutdown_timeout`. Other pending calls fail with
+        NodeStopped. The node then takes a snapshot for its next start, within the same limit.
+        Returns when the port, the threads and the storage are released. Cancelling this call does
+        not prevent the stop.
 
         Args:
-            handover: False stops a leader immediately. The others elect a new leader after an
-                election timeout.
+            handover: False omits the transfer. The others elect a new leader after an election
+                timeout.
         """
         check_bool("handover", handover)
         await self._node.quit(handover=handover)

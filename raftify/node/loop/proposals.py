@@ -12,8 +12,8 @@ keeps each future until the state machine has applied the entry.
 
 Example: a proposal is appended at index 7 in term 3. If entry 7 is applied with term 3, the caller
 gets the result of `apply`, or its rejection as an error. If the entry has term 4, another leader
-has replaced it, and the caller gets ProposalDropped. Usually this node notices earlier that it has
-lost its leadership, and ReadyLoop fails the future with OutcomeUnknown.
+has replaced it, and the caller gets ProposalDropped. If this node has lost its leadership, and does
+not learn soon that index 7 is committed, ReadyLoop fails the future with OutcomeUnknown.
 
 A read waits until all committed entries are applied. If a burst of proposals went into the log
 faster than `apply` runs, reads would fail long after its end. So the leader admits only as many
@@ -54,7 +54,7 @@ from operator import itemgetter
 from typing import Final, Generic, TypeVar
 
 from raftify.core.raw_node import RawNode
-from raftify.core.types import Entry, EntryType, Role
+from raftify.core.types import INVALID_INDEX, Entry, EntryType, Role
 from raftify.errors import (
     DeadlineExceeded,
     NodeStopped,
@@ -133,6 +133,8 @@ class RequestQueue:
         self._ticks = deque([(0, 0)], maxlen=ceil(1 / context.config.tick_interval))
         self.proposals: EntryWaiters[bytes] = EntryWaiters("proposal", self._explain_delay)
         self.reads = ReadWaiters()
+        #: The node stops, and waits for the results of `proposals`. New ones stay in the queue.
+        self.is_stopping = False
 
     def _explain_delay(self, index: int) -> str:
         """Return why the entry at `index` is not applied yet, and the next step."""
@@ -215,6 +217,8 @@ class RequestQueue:
     def _process_proposals(self) -> None:
         if self._raw.role is not Role.LEADER:
             self._fail_queued(self._not_leader)
+        elif self.is_stopping:
+            return
         elif (room := self._free_places()) > 0:
             self._propose_first(min(room, _MAX_PROPOSALS_PER_ITERATION))
         else:
@@ -408,9 +412,12 @@ class EntryWaiters(Generic[T]):
         return None
 
     def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
-        waiters, self._waiters = self._waiters, {}
-        self._next_deadline = float("inf")
-        for _, future, _ in waiters.values():
+        self.fail_after(INVALID_INDEX, make_error)
+
+    def fail_after(self, index: int, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail the futures of the entries after `index`."""
+        for later in [each for each in self._waiters if each > index]:
+            _, future, _ = self._waiters.pop(later)
             if not future.done():
                 future.set_exception(make_error())
 

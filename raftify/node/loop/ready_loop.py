@@ -15,7 +15,7 @@ the state machine, so that none of them delays heartbeats. Other tasks reach it 
    `RuntimeConfig` holds them.
 5. It completes the Readies that have become durable, and starts new ones.
 6. It copies role, leader, term and commit index to `NodeState`. If this node has lost its
-   leadership, waiting proposals fail with OutcomeUnknown, and waiting reads with NotLeader.
+   leadership, waiting reads fail with NotLeader; see `_on_leadership_lost` for the proposals.
 
 Example: a follower steps an append with entry 7. Ready 12 contains the entry and the response. The
 loop passes the entry to `LogWriter`, keeps the response, and continues with other work. When Ready
@@ -138,6 +138,9 @@ class ReadyLoop:
         #: The Readies that `LogWriter` has not reported as durable yet, oldest first.
         self._in_flight: deque[_InFlightReady] = deque()
         self._campaign_requested = False
+        self._election_timeout = context.config.election_timeout
+        #: After a lost leadership: when the callers of uncommitted entries get OutcomeUnknown.
+        self._unknown_time: float | None = None
         self._next_warning = 0.0
         #: The first log of the cluster that this new node belongs to, until it is stored. That
         #: happens at the first vote request, append or heartbeat. Until then this node stays new,
@@ -156,6 +159,8 @@ class ReadyLoop:
     def _run_once(self) -> None:
         if self._queue.messages:
             self._step_messages()
+        if self._unknown_time is not None:
+            self._check_uncommitted(self._unknown_time)
         if self._queue.calls:
             self._run_calls()
         self._requests.process()
@@ -449,7 +454,7 @@ class ReadyLoop:
         self._latencies.uncommitted.clear()
         if was_leader:
             self._logger.info("%s lost leadership at term %d", state.label, term)
-            self._fail_requests_of_leader(term)
+            self._on_leadership_lost()
         elif former_leader_id and former_leader_id != leader_id:
             former = label_of(state.membership, former_leader_id)
             self._logger.info("%s lost leader %s at term %d", state.label, former, term)
@@ -457,16 +462,34 @@ class ReadyLoop:
             leader = label_of(state.membership, leader_id)
             self._logger.info("%s follows leader %s at term %d", state.label, leader, term)
 
-    def _fail_requests_of_leader(self, term: int) -> None:
+    def _on_leadership_lost(self) -> None:
+        """Fail the reads, and decide how long the callers of uncommitted entries still wait.
+
+        The callers of committed entries get their results when this node applies them. After a
+        transfer, the next leader commits the other entries, too. So they wait for one election
+        timeout if a later term has begun. A leader that has lost its quorum expects no such news.
+        """
+        self._requests.reads.fail_all(self._not_leader)
+        if self._raw.term > self._state.term:
+            self._unknown_time = asyncio.get_running_loop().time() + self._election_timeout
+        else:
+            self._fail_uncommitted()
+
+    def _check_uncommitted(self, unknown_time: float) -> None:
+        # If this node leads again, its new entries can get the indexes of those that still wait.
+        if self._raw.role is Role.LEADER or asyncio.get_running_loop().time() >= unknown_time:
+            self._fail_uncommitted()
+
+    def _fail_uncommitted(self) -> None:
         def lost() -> RaftifyError:
             return OutcomeUnknown(
-                f"{self._state.label} lost leadership (the term is now {term}) before the "
-                "entry was applied; it may still take effect"
+                f"{self._state.label} lost leadership (the term is now {self._raw.term}) before "
+                "the entry was committed; it may still take effect"
             )
 
-        self._requests.proposals.fail_all(lost)
+        self._unknown_time = None
+        self._requests.proposals.fail_after(self._raw.committed, lost)
         self._conf_changes.fail_waiters(lost)
-        self._requests.reads.fail_all(self._not_leader)
 
 
 def cap_reported_commit(max_index: int, messages: Iterable[Message]) -> None:
