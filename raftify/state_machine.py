@@ -182,8 +182,9 @@ class AbstractStateMachine(ABC):
         replicas that have diverged because `apply` was changed or is not deterministic. A node that
         applies its log again compares the result with the last agreed checksum. No entry is applied
         during the call, so it should take a few milliseconds at most: for a large state, update the
-        checksum in `apply`. Raise NotImplementedError to omit this member from one comparison, for
-        example while a release changes this method.
+        checksum in `apply`. After a slow call, the members compare so rarely that the calls take
+        about 1 % of the time. Raise NotImplementedError to omit this member from one comparison,
+        for example while a release changes this method.
         """
         raise NotImplementedError(f"{type(self).__name__} has no digest method")
 

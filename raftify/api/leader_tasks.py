@@ -15,7 +15,7 @@ Invariants:
 - `start` is not called again in a term in which it has returned.
 - `stop` is called once for each term in which `start` was called. A cancellation does not
   interrupt it.
-- An exception of a callback does not stop the node.
+- An exception of a callback does not stop the node. `status` names a failed or slow callback.
 """
 
 from __future__ import annotations
@@ -29,10 +29,13 @@ from typing import Final
 from raftify.api.node import RaftNode
 from raftify.concurrency.tasks import run_shielded
 from raftify.errors import NodeStopped, RaftifyError
+from raftify.node.call_records import FAILURES, SLOW_SECONDS, raise_if_cancelled
 
 #: Seconds before `start` is called again after an exception. The delay doubles with each failure.
 _MIN_DELAY: Final = 0.1
 _MAX_DELAY: Final = 30.0
+#: The name of both callbacks in `CallRecords`.
+_NAME: Final = "on_leader_change"
 #: Called with the term in which this node leads. A coroutine function runs as a task.
 LeaderCallback = Callable[[int], Awaitable[object] | None]
 
@@ -99,7 +102,7 @@ class LeaderTask:
             await self._node.state.wait_forever_until(lambda: not self._leads(term))
         finally:
             # `close` or the shutdown of the node may cancel this task while `stop` is running.
-            await run_shielded(self._run_stop(start, term))
+            await run_shielded(self._end_leadership(start, term))
 
     async def _run_start(self, term: int) -> None:
         """Call `start` until it returns. After an exception, call it again with a growing delay."""
@@ -119,6 +122,15 @@ class LeaderTask:
             await asyncio.sleep(delay)
             delay = min(2 * delay, _MAX_DELAY)
 
+    async def _end_leadership(self, start: asyncio.Task[None], term: int) -> None:
+        """Wait for `_run_stop`, and report a delay, because the next `start` waits for it."""
+        ending = asyncio.create_task(self._run_stop(start, term))
+        while not (await asyncio.wait([ending], timeout=SLOW_SECONDS))[0]:
+            delay = (
+                "`stop` has not returned" if start.done() else "the cancelled `start` still runs"
+            )
+            self._node.call_records.record_fault(_NAME, f"has not ended term {term}: {delay}")
+
     async def _run_stop(self, start: asyncio.Task[None], term: int) -> None:
         """Cancel the task `start` and wait for its end. Call `stop` if the callback had begun."""
         start.cancel()
@@ -128,16 +140,16 @@ class LeaderTask:
 
     async def _call(self, callback: LeaderCallback, term: int) -> bool:
         """Return True if `callback` returned, False if it raised an exception, which is logged."""
-        task = asyncio.current_task()
-        assert task is not None
+        records = self._node.call_records
         try:
+            start = records.clock()
             result = callback(term)
+            records.record_end(_NAME, start)  # a plain function blocks the event loop
             if inspect.isawaitable(result):
                 await result
-        except (Exception, asyncio.CancelledError) as error:
-            # The callback may have awaited a task that was cancelled by other code.
-            if isinstance(error, asyncio.CancelledError) and task.cancelling():
-                raise
+        except FAILURES as error:
+            raise_if_cancelled(error)
+            records.record_failure(_NAME, error)
             # An error in the user's code does not stop the node.
             self._node.logger.exception("on_leader_change callback failed in term %d", term)
             return False

@@ -166,6 +166,7 @@ class RaftNode(Generic[Machine_co]):
         self._raw = self._create_raw_node(log)
         self.context = self._create_context(transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
+        self.call_records = self._runner.records
         self._create_loop_parts(log)
         self._create_cluster_parts(cluster)
         self._create_status_parts()
@@ -476,6 +477,7 @@ class RaftNode(Generic[Machine_co]):
                 self.state.notify()
                 await self._run_tasks()
         except asyncio.CancelledError:
+            self.logger.info("%s stops, because its task was cancelled", self.state.label)
             raise
         except BaseException as error:
             self.state.failure = error
@@ -551,7 +553,7 @@ class RaftNode(Generic[Machine_co]):
         try:
             await asyncio.wait([start, stop], return_when=asyncio.FIRST_COMPLETED)
             if start.done():
-                start.result()
+                self._raise_failure([start])
         finally:
             await self._cancel(start, stop, health)
 
@@ -648,6 +650,11 @@ class RaftNode(Generic[Machine_co]):
     def _raise_failure(self, done: Iterable[asyncio.Task[Any]]) -> None:
         """Raise the exception of a task in `done`, or the rejection by the cluster, if any."""
         for task in done:
+            if task.cancelled():
+                raise NodeStopped(
+                    f"the program has cancelled the task {task.get_name()} of the node. A method "
+                    "such as `apply` or `restore` must cancel only the tasks that it has created"
+                )
             task.result()  # raises the exception that the task failed with
         if self._rejection is not None:
             raise self._rejection

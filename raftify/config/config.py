@@ -155,7 +155,8 @@ class Config:
             Older ones are deleted, even if fewer than `snapshot_keep_entries` remain. Increase it
             if a follower needs one snapshot after another.
         state_check_interval: time between two comparisons of the members' states, if the state
-            machine implements `digest`. 0 disables the comparisons.
+            machine implements `digest`. It is at least 100 times the duration of `digest`. 0
+            disables the comparisons.
         accept_state_difference_until: lets a node continue after a StateDiverged error, if the
             difference is intended. Set it to the log index that the error names. Up to this index,
             the state of the node may differ from the state that the members agreed on. A later

@@ -11,7 +11,7 @@ node hears no leader, whatever the other members know. After the same time, a le
 is not confirmed yet (`Extension.is_confirmed`). The monitor adds the problems that the state
 machine reports, and the *degradations* of this node: `ClusterHealth` has found it much slower than
 other members, or its clock wrong. For a stuck call of the state machine, it also logs the stack
-once.
+once. A method of the program that has failed or was slow (`CallRecords`) is a warning for a minute.
 
 Example: a write to the log hangs. After 10 s, the node has a problem of the kind `DISK`, and logs a
 warning. It repeats the warning after one more minute, then after 10 and after 100 minutes. When the
@@ -57,7 +57,7 @@ _SLOW_CALL: Final = 10.0
 #: The log has the innermost frames of a stuck call, and the first bytes of its query.
 _STACK_FRAMES: Final = 12
 _QUERY_BYTES: Final = 32
-#: Seconds for which a blocked event loop is reported.
+#: Seconds for which a blocked event loop, and a failed or slow call, are reported.
 _KEEP_SECONDS: Final = 60.0
 #: Seconds without a delay of the event loop after which the next one is a new problem.
 _FORGET_SECONDS: Final = 3600.0
@@ -160,6 +160,8 @@ class HealthMonitor:
         self._reports: dict[_Key, _Report] = {}
         #: The start of the last call of the state machine whose stack was logged.
         self._logged_call: float | None = None
+        #: By method: the text of its last fault, and the check that has found it.
+        self._call_faults: dict[str, tuple[str, float]] = {}
 
     def without_leader_seconds(self, now: float) -> float | None:
         return None if self._state.leader_id else now - (self._last_leader or now)
@@ -274,7 +276,7 @@ class HealthMonitor:
                 "entry is applied meanwhile: look for a slow or blocking call in it"
             )
             yield self._own(ProblemKind.STATE_MACHINE, text), now - seconds
-        for problem in self._problems_of_state():
+        for problem in (*self._problems_of_state(), *self._problems_of_calls(now)):
             yield problem, None
         if (stalled := self._disk_stalled_for(now)) > _SLOW_CALL:
             text = f"a write to the log has not finished for {stalled:.0f} s: check the disk"
@@ -315,6 +317,15 @@ class HealthMonitor:
         elif damage := self._runner.condition.damage:
             text = f"the state is wrong, and this node replaces it: {damage}"
             yield self._own(ProblemKind.STATE_MACHINE, text)
+
+    def _problems_of_calls(self, now: float) -> Iterator[Problem]:
+        """Yield a warning for each method of the program that has recently failed or was slow."""
+        for name, text in self._runner.records.take_faults():
+            self._call_faults[name] = text, now
+        for name, (text, found) in self._call_faults.items():
+            if now - found < _KEEP_SECONDS:
+                problem = self._own(ProblemKind.STATE_MACHINE, text)
+                yield replace(problem, name=name, is_warning=True)
 
     def _problems_of_cluster(self, now: float) -> Iterator[tuple[Problem, float]]:
         """Yield the missing leader or, on the leader, each silent member, with the start."""

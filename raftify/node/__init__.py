@@ -2,6 +2,7 @@
 
 context.py            the bundle of shared objects, and the current addresses of the peers
 state.py              the current state of the node, and the means to wait for a change
+call_records.py       which methods of the program have failed or were slow
 loop_queue.py         the queue through which other tasks reach the core
 raw_view.py           the members of `RawNode` that any task may read
 loop/                 the ready loop, which owns `RawNode`, batches proposals and writes the log

@@ -50,6 +50,7 @@ from raftify.concurrency.stacks import walk_coroutine
 from raftify.core.types import INVALID_ID, Message, Role
 from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.timeouts import timed_out
+from raftify.node.call_records import CallRecords
 from raftify.peers import InitialRole, Membership, Peer, node_label
 from raftify.state_machine import AbstractLogEntry
 from raftify.storage.interface import StoreIdentity
@@ -65,11 +66,14 @@ class StateMachineCall:
     """Marks the code that runs in a call of a state machine, also in the tasks that it creates.
 
     Such code must not wait for the node, which waits for the state machine. Threads that a state
-    machine starts itself are not recognized.
+    machine starts itself are not recognized. The call reports its duration to `records`.
     """
 
-    def __init__(self, state_machine: object, name: str = "", start: float = 0.0) -> None:
+    def __init__(
+        self, state_machine: object, records: CallRecords, name: str = "", start: float = 0.0
+    ) -> None:
         self.state_machine = state_machine
+        self._records = records
         self.name = name
         #: The time of the event loop at the start of the call.
         self.start = start
@@ -84,12 +88,18 @@ class StateMachineCall:
 
     def __enter__(self) -> Self:
         self._token = _CURRENT_CALL.set(self)
-        self.is_active = True
+        self.resume()
         return self
 
     def __exit__(self, *error: object) -> None:
         self.is_active = False
+        self._records.record_end(self.name, self._active_since)
         _CURRENT_CALL.reset(self._token)
+
+    def resume(self) -> None:
+        """Set `is_active`. The time before does not count, because other code has used it."""
+        self.is_active = True
+        self._active_since = self._records.clock()
 
     def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Call `function` in this call, on the current thread."""

@@ -234,6 +234,8 @@ class StopSnapshot:
                 timeout = min(limit, deadline.remaining())
                 await self._state.wait_until(is_idle, timeout=timeout, what="applying the log")
             self._applier.end_after_batch()
+        if applying.done() and not applying.cancelled() and (error := applying.exception()):
+            self._logger.error("%s: %s", self._state.label, error, exc_info=error.__cause__)
         if not applying.done() and not condition.is_wrong:
             await self.take(deadline.remaining())
         elif self._is_useful():

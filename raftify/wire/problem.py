@@ -32,7 +32,8 @@ class ProblemKind(StrEnum):
     #: The leader gets no response from the member `Problem.node_id`.
     SILENT_MEMBER = "silent member"
     EVENT_LOOP = "event loop"
-    #: A call of the state machine does not return, or the state is not usable.
+    #: A call of the state machine does not return, or the state is not usable. As a warning: the
+    #: method or callback `Problem.name` has failed or was slow.
     STATE_MACHINE = "state machine"
     DISK = "disk"
     STORAGE_QUOTA = "storage quota"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
+from raftify.errors import NodeStopped, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally
 from tests.support.simulation import follower, simulated
@@ -43,11 +43,11 @@ async def writers(propose: Callable[[bytes], Awaitable[bytes]]) -> AsyncIterator
 @simulated(machine=SlowTally)
 async def test_a_transfer_fails_no_write(cluster: SimulatedCluster, caller: str) -> None:
     raft = (await cluster.leader()).raft
-    async with cluster.client() as client:
-        async with writers(raft.propose if caller == "member" else client.propose):
-            for _ in range(3):
-                await asyncio.sleep(0.2)
-                await raft.transfer_leader()
+    client = cluster.client()
+    async with client, writers(raft.propose if caller == "member" else client.propose):
+        for _ in range(3):
+            await asyncio.sleep(0.2)
+            await raft.transfer_leader()
 
 
 @simulated()
@@ -136,7 +136,7 @@ async def test_each_write_at_a_stop_has_its_result_or_no_effect(cluster: Simulat
     results = list[bytes]()
 
     async def write(writer: int) -> None:
-        with pytest.raises(RaftifyError):
+        with suppress(NodeStopped):
             while True:
                 results.append(await raft.propose(b"%d" % writer))
 

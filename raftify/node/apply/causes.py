@@ -14,11 +14,10 @@ from typing import Final
 
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.call_records import SLOW_SECONDS
 from raftify.node.state import NodeState
 from raftify.wire.report import RunningState
 
-#: A call of the state machine counts as slow after these seconds.
-_SLOW_SECONDS: Final = 1.0
 #: A node counts as behind above this number of entries. A busy node always has a few that wait.
 _MANY_ENTRIES: Final = 100
 #: This does not name `ready()`, because clients and `ready()` itself get the text, too.
@@ -38,7 +37,7 @@ def find_delay(state: NodeState, runner: StateMachineRunner, applier: Applier) -
     is_replaying = applier.is_behind and not state.has_data
     if call == "restore" or applier.expects_snapshot or is_replaying:
         return _LOADING
-    if seconds >= _SLOW_SECONDS:
+    if seconds >= SLOW_SECONDS:
         return (
             f"has waited {seconds:.0f} s for `{call}` of its state machine. Look for a slow disk "
             "or for slow code there"

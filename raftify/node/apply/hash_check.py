@@ -3,12 +3,11 @@
 Raft makes the logs equal, but not the states. An `apply` that is not deterministic, a release that
 changes `apply`, or a bad disk gives members different states without any error. So the members
 compare digests (hashes) of their states at a common log index. The leader starts a comparison once
-per `Config.state_check_interval`, or more rarely if the digest of a `PersistentStateMachine` is
-slow. The interval counts from the last comparison of any leader, so leader changes neither prevent
-nor multiply comparisons. The files of a persistent state can be damaged, so a new leader of such a
-state compares earlier: after 10 s, or at once if it has computed no digest since its start. A state
-machine without a digest is not compared. An `Extension` can use the same entries for a quicker
-check.
+per `Config.state_check_interval`, or more rarely if the digest is slow. The interval counts from
+the last comparison of any leader, so leader changes neither prevent nor multiply comparisons. The
+files of a persistent state can be damaged, so a new leader of such a state compares earlier: after
+10 s, or at once if it has computed no digest since its start. A state machine without a digest is
+not compared. An `Extension` can use the same entries for a quicker check.
 
 Example: the leader appends `CompareStates` as entry 7. Each member computes its digest directly
 after entry 7, and the leader asks for the digests. Nodes 1 and 3 answer A, and node 2 answers B.
@@ -87,9 +86,11 @@ from raftify.wire.report import RunningState
 _MAX_DIGESTS: Final = 16
 #: Seconds until the leader's snapshot is requested again.
 _REQUEST_INTERVAL: Final = 1.0
-#: The interval of comparisons is at least this multiple of the time that the digest of a persistent
-#: state takes. So these digests use at most about 2 % of the time.
-_PAUSE_FACTOR: Final = 50
+#: The interval of comparisons is at least this multiple of the time that a digest takes. So the
+#: digests use at most about 1 % of the time.
+_PAUSE_FACTOR: Final = 100
+#: A member whose digest takes more seconds can omit comparisons; see `_compute_if_due`.
+_QUICK_DIGEST: Final = 0.1
 #: Seconds between the last comparison and the first one of a new leader with a persistent state.
 _NEW_LEADER_PAUSE: Final = 10.0
 _CAUSES: Final = (
@@ -141,6 +142,8 @@ class HashCheck:
         self._running: dict[int, asyncio.Future[bytes]] = {}
         #: The end of the log at the start. Applying the entries up to it is a replay.
         self._start_index = context.storage.last_index()
+        #: The time of the event loop before which this node omits a slow digest.
+        self._next_digest = 0.0
 
     # -- on the leader ----------------------------------------------------------------------
 
@@ -294,7 +297,7 @@ class HashCheck:
                     self._last_time = asyncio.get_running_loop().time()
                     self._compared_term = self._state.term
                 if machine is None:
-                    self._remember(index, await self.compute(index))
+                    self._remember(index, await self._compute_if_due(index))
                 else:
                     await self._start_digest(machine, index)
             case RebuildStates() if machine is not None and is_new:
@@ -303,6 +306,21 @@ class HashCheck:
                 self._condition.request_rebuild("the members differ, and no state has a majority")
             case CorrectState():
                 await self._check_result(command)
+
+    async def _compute_if_due(self, index: int) -> bytes:
+        """Like `compute`, but return b"" soon after a slow digest.
+
+        A member that catches up meets many comparisons in a row, and a member can be slower than
+        the leader that has chosen the interval. The pause is half of the leader's, so that a member
+        with about the leader's speed omits no comparison.
+        """
+        now = asyncio.get_running_loop().time()
+        if now < self._next_digest:
+            return b""
+        digest = await self.compute(index)
+        if (seconds := self._runner.digest_seconds) > _QUICK_DIGEST:
+            self._next_digest = now + seconds * _PAUSE_FACTOR / 2
+        return digest
 
     def on_applied(self) -> None:
         """Begin a dispute if the state machine has disputed one of the entries just applied.

@@ -20,7 +20,9 @@ The runner also adds the parts that the user's code does not see:
 - It converts exceptions. RejectEntry in `apply` becomes the result of that entry, and any other
   exception there becomes StateMachineError. Those of `restore` and `snapshot` become
   StateMachineError, too, but NodeStopped and most StorageErrors pass unchanged. An exception in a
-  query becomes QueryFailed, which does not stop the node.
+  query becomes QueryFailed, which does not stop the node. SystemExit and a CancelledError from the
+  method's own code count as such exceptions.
+- It reports failed and slow calls to `CallRecords`.
 
 Invariants:
 
@@ -65,6 +67,7 @@ from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.node.apply.call_lock import CallLock
 from raftify.node.apply.condition import StateCondition
+from raftify.node.call_records import FAILURES, CallRecords, raise_if_cancelled
 from raftify.node.state import StateMachineCall
 from raftify.sessions import Rejection, SessionTable, file_header, split_snapshot
 from raftify.state_machine import (
@@ -117,8 +120,6 @@ class StateMachineRunner:
         #: they are not known.
         self.snapshot_pause: float | None = None
         self.snapshot_seconds: float | None = None
-        #: Seconds that the last digest of a `PersistentStateMachine` took.
-        self.digest_seconds = 0.0
         #: The result of `applied_index` at the start, or 0. Until the applier has reached this
         #: entry again, the state is newer than `NodeState.applied`. A restore resets it.
         self.stored_index = 0
@@ -128,11 +129,12 @@ class StateMachineRunner:
         #: The number of reads that wait for the running call.
         self.waiting_reads = 0
         self.sessions = SessionTable(state_machine)
+        self.records = CallRecords(executors.machine.clock)
         self._worker = executors.machine
         self._writer = executors.writer
         self._lock = CallLock()
         #: The call that holds the lock, or the previous call while the lock is free.
-        self._call = StateMachineCall(state_machine)
+        self._call = StateMachineCall(state_machine, self.records)
         self._apply_is_async = inspect.iscoroutinefunction(state_machine.apply)
         #: While an entry waits for space: the results of the earlier entries of its batch, and its
         #: data. The sessions have processed its header already, and must not do that twice.
@@ -245,7 +247,8 @@ class StateMachineRunner:
 
     def _set_call(self, name: str, query: bytes | None = None) -> None:
         """Record the call that has just taken the lock, for reports about a stuck call."""
-        call = StateMachineCall(self.state_machine, name, asyncio.get_running_loop().time())
+        now = asyncio.get_running_loop().time()
+        call = StateMachineCall(self.state_machine, self.records, name, now)
         self._call = call
         call.query = query
         call.task = asyncio.current_task()
@@ -254,16 +257,8 @@ class StateMachineRunner:
         self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> asyncio.Future[T]:
         """Run a function of the state machine on its thread, as part of the current call."""
-        call = self._call
-
-        def run() -> T:
-            try:
-                return call.run(function, *args, **kwargs)
-            except StopIteration as error:
-                # A future of Python 3.11 cannot hold this exception, and would never be done.
-                raise RuntimeError("the method raised StopIteration") from error
-
-        return self._worker.run(run)
+        call = partial(self._call.run, function, *args, **kwargs)
+        return self._worker.run(_call_for_future, call)
 
     async def _apply_on_loop(
         self, first_index: int, payloads: Sequence[bytes | None]
@@ -289,7 +284,8 @@ class StateMachineRunner:
                 result = await apply(data)  # type: ignore[misc]  # `_apply_is_async` is set
             except RejectEntry as error:
                 result = Rejection.of(error)
-            except Exception as error:
+            except FAILURES as error:
+                raise_if_cancelled(error)
                 raise self._failure("apply", index, error) from error
             results.append(result if type(result) is bytes else self._checked(result, index))
             if data is not payload:
@@ -301,7 +297,7 @@ class StateMachineRunner:
             if now > yield_at:
                 self._call.is_active = False
                 await asyncio.sleep(0)
-                self._call.is_active = True
+                self._call.resume()
                 yield_at = loop.time() + _LOOP_SHARE_SECONDS
         return results
 
@@ -334,7 +330,7 @@ class StateMachineRunner:
                 raise
             except RejectEntry as error:
                 result = Rejection.of(error)
-            except Exception as error:
+            except FAILURES as error:
                 raise self._failure("apply", index, error) from error
             results.append(result if type(result) is bytes else self._checked(result, index))
             if data is not payload:  # the entry had a session header
@@ -441,7 +437,7 @@ class StateMachineRunner:
                 self.snapshot_pause = loop.time() - start
             # Entries are applied again while the rest is written.
             if finish is not None:
-                finishing = self._writer.run(_call_to_end, finish)
+                finishing = self._writer.run(_call_for_future, partial(_call_to_end, finish))
                 await self._guard("snapshot", metadata.index, finishing)
             await self._writer.run(file.flush)
         finally:
@@ -498,14 +494,17 @@ class StateMachineRunner:
                 # although its log is intact.
                 raise self._failure(operation, index, error) from error
             raise  # the snapshot file has raised it, so the state machine is not the cause
-        except Exception as error:
+        except FAILURES as error:
+            raise_if_cancelled(error)
             raise self._failure(operation, index, error) from error
 
     def _name(self) -> str:
         return self.attributes.name_in_errors or type(self.state_machine).__name__
 
-    def _failure(self, operation: str, index: int, error: Exception) -> StateMachineError:
+    def _failure(self, operation: str, index: int, error: BaseException) -> StateMachineError:
         """Return the StateMachineError for an exception in the method `operation`."""
+        if operation == "snapshot":  # the node continues, so `status` can show it
+            self.records.record_failure(operation, error)
         name = self._name()
         frames = traceback.extract_tb(error.__traceback__)
         if operation == "apply" and frames and not isinstance(error, ConfigError):
@@ -562,7 +561,7 @@ class StateMachineRunner:
                 self._call.query = data
                 try:
                     result: object = query(data)
-                except Exception as error:  # noqa: BLE001 - passed to the caller
+                except FAILURES as error:
                     result = error
                 results.append(result if type(result) is bytes else self._response("query", result))
                 if clock() > end:
@@ -583,6 +582,11 @@ class StateMachineRunner:
             return type(self.persistent).start_digest is not PersistentStateMachine.start_digest
         return type(self.state_machine).digest is not AbstractStateMachine.digest
 
+    @property
+    def digest_seconds(self) -> float:
+        """The duration of the last digest, or 0."""
+        return self.records.seconds.get("digest", 0.0)
+
     async def digest(self, index: int) -> bytes:
         """Return 16 bytes that identify the state at the current `index`, or raise QueryFailed."""
         self.state_machine.entry_index = index
@@ -601,7 +605,7 @@ class StateMachineRunner:
         def run() -> bytes:
             start = self._writer.clock()
             digest = compute()
-            self.digest_seconds = self._writer.clock() - start
+            self.records.seconds["digest"] = self._writer.clock() - start
             return blake2b(digest, digest_size=16).digest()
 
         return self._writer.run(run)
@@ -626,7 +630,8 @@ class StateMachineRunner:
                 result = await self._read_on_thread(operation, method, *args)
         except NodeStopped:
             raise
-        except Exception as error:
+        except FAILURES as error:
+            raise_if_cancelled(error)
             if isinstance(error, ProposalDropped) and self.condition.damage:
                 raise  # from `check_intact`, so the method is not the cause
             result = error
@@ -640,8 +645,12 @@ class StateMachineRunner:
         if isinstance(result, bytes | bytearray | memoryview):
             return bytes(result)
         name = f"{operation} of {self._name()}"
-        if not isinstance(result, Exception):
-            return QueryFailed(f"{name} returned {type(result).__name__}, not bytes")
+        if not isinstance(result, BaseException):
+            mistake = f"returned {type(result).__name__}, not bytes"
+            self.records.record_fault(operation, f"has {mistake}")
+            return QueryFailed(f"{name} {mistake}")
+        if not isinstance(result, RejectEntry | NotImplementedError):  # these are intended
+            self.records.record_failure(operation, result)
         failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
         failure.__cause__ = result
         return failure._with_reason(decode_reason(encode_reason(result)))
@@ -693,6 +702,15 @@ class StateMachineRunner:
         self._lock.release()
         if not future.cancelled():
             future.exception()  # if the caller was cancelled, asyncio would log the exception
+
+
+def _call_for_future(call: Callable[[], T]) -> T:
+    """Return the result of `call`, on a thread whose future receives it."""
+    try:
+        return call()
+    except StopIteration as error:
+        # A future of Python 3.11 cannot hold this exception, and would never be done.
+        raise RuntimeError("the method raised StopIteration") from error
 
 
 def _call_to_end(function: Callable[..., object], *args: object) -> None:

@@ -16,6 +16,7 @@ from raftify.core.ready import Ready
 from raftify.core.types import Entry, Message, MessageType, RaftState, Snapshot
 from raftify.errors import NodeStopped
 from raftify.errors.tracebacks import Frame
+from raftify.node.call_records import FAILURES
 from raftify.node.loop.log_writer import WriteBehindLog
 from raftify.state_machine import Machine_co
 from raftify.testing.simulation.loop import SimulatedLoop
@@ -280,10 +281,10 @@ class SimulatedWorker:
     def _execute(self) -> _FinishedCall:
         future, call = self._queue.popleft()
         result: Any = None
-        failure: Exception | None = None
+        failure: BaseException | None = None
         try:
             result = call()
-        except Exception as error:  # noqa: BLE001 - passed to the caller
+        except FAILURES as error:
             failure = error
         self._finished = _FinishedCall(future, result, failure)
         return self._finished
@@ -303,7 +304,7 @@ class SimulatedWorker:
 class _FinishedCall:
     future: asyncio.Future[Any]
     result: Any
-    failure: Exception | None
+    failure: BaseException | None
 
 
 def random_read_count(random: Random) -> Callable[[], int]:

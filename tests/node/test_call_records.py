@@ -1,0 +1,288 @@
+"""A method of the program that fails, is cancelled or is slow is named in log and status."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, BinaryIO, NoReturn
+
+import pytest
+
+from raftify import (
+    AbstractStateMachine,
+    BinaryWriter,
+    LmdbStorage,
+    Raft,
+    StreamingStateMachine,
+)
+from raftify.errors import NodeStopped, QueryFailed, RejectEntry, StateMachineError
+from raftify.testing import MemoryNetwork
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.wire.problem import Problem, ProblemKind
+from tests.support.machines import Tally
+from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
+
+LOG = logging.getLogger("tests.call_records")
+
+
+async def await_cancelled_task(*_: object) -> None:
+    helper = asyncio.create_task(asyncio.sleep(60))
+    helper.cancel()
+    await helper
+
+
+def raise_cancelled(*_: object) -> NoReturn:
+    raise asyncio.CancelledError
+
+
+def exit_plain(*_: object) -> NoReturn:
+    sys.exit(0)
+
+
+async def exit_async(*_: object) -> NoReturn:
+    sys.exit(0)
+
+
+def raise_key_error(*_: object) -> NoReturn:
+    raise KeyError("private data")
+
+
+async def take_two_seconds(*_: object) -> bytes:
+    await asyncio.sleep(2)
+    return b""
+
+
+#: None of them raises an `Exception`.
+ENDINGS = [await_cancelled_task, raise_cancelled, exit_plain, exit_async]
+
+
+def machine_with(name: str, method: Callable[..., object]) -> Tally:
+    machine = Tally()
+    setattr(machine, name, method)
+    return machine
+
+
+def real_node(machine: AbstractStateMachine, directory: Path) -> Raft:
+    transport = MemoryNetwork().transport("node:1")
+    storage = LmdbStorage.create(directory)
+    return Raft.bootstrap(1, "node:1", storage, machine, logger=LOG, transport=transport)
+
+
+def messages(caplog: pytest.LogCaptureFixture, level: int) -> str:
+    return "\n".join(each.getMessage() for each in caplog.records if each.levelno == level)
+
+
+async def warning_for(cluster: SimulatedCluster, node: SimulatedNode, name: str) -> Problem:
+    """Wait for the warning about the method `name`, and return it."""
+
+    def found() -> list[Problem]:
+        return [each for each in node.runtime.state.problems if each.name == name]
+
+    await cluster.until(lambda: bool(found()), timeout=10)
+    (problem,) = found()
+    assert (problem.kind, problem.is_warning) == (ProblemKind.STATE_MACHINE, True)
+    assert name in problem.text
+    assert name in [each.name for each in node.raft.inspect().problems]
+    return problem
+
+
+# -- methods whose failure stops the node ---------------------------------------------------
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("method", ENDINGS)
+@pytest.mark.parametrize("name", ["apply", "snapshot", "restore"])
+async def test_the_node_fails_with_the_name_of_the_method(
+    name: str, method: Callable[..., object], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def run(machine: AbstractStateMachine) -> None:
+        async with real_node(machine, tmp_path) as raft:
+            await raft.propose(b"entry")
+
+    if name == "restore":
+        await run(Tally())
+    with pytest.raises(StateMachineError) as failure:
+        await run(machine_with(name, method))
+    assert failure.value.operation == name
+    assert str(failure.value) in messages(caplog, logging.ERROR)
+
+
+@pytest.mark.real
+async def test_a_method_that_cancels_its_task_fails_the_node(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def cancel_own_task(_: bytes) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+        await asyncio.sleep(0)
+
+    raft = real_node(machine_with("apply", cancel_own_task), tmp_path)
+    running = asyncio.create_task(raft.run())
+    with suppress(NodeStopped):
+        await raft.propose(b"entry")
+    with pytest.raises(NodeStopped) as failure:
+        await running
+    assert str(failure.value) in messages(caplog, logging.ERROR)
+
+
+@pytest.mark.real
+async def test_stop_iteration_in_the_second_step_of_a_snapshot_does_not_hang(
+    tmp_path: Path,
+) -> None:
+    class Writer(StreamingStateMachine):
+        def apply(self, data: bytes) -> bytes:
+            return b""
+
+        def write_snapshot(self, file: BinaryWriter) -> Callable[[], object]:
+            return lambda: next(iter(()))
+
+        def read_snapshot(self, file: BinaryIO) -> None:
+            file.read()
+
+    with pytest.raises(StateMachineError) as failure:
+        async with real_node(Writer(), tmp_path) as raft:
+            await raft.ready()
+    assert failure.value.operation == "snapshot"
+
+
+# -- methods whose failure is a warning -----------------------------------------------------
+
+
+@pytest.mark.parametrize("method", [*ENDINGS, raise_key_error, lambda *_: "text"])
+@pytest.mark.parametrize("name", ["query", "snapshot", "digest"])
+@simulated(0, logger=LOG, state_check_interval=1)
+async def test_the_node_continues_and_names_the_method(
+    cluster: SimulatedCluster,
+    name: str,
+    method: Callable[..., object],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    kind = type("Broken", (Tally,), {} if name == "snapshot" else {name: staticmethod(method)})
+    cluster.make_machine = kind
+    await cluster.start(1)
+    node = await cluster.leader()
+    await node.raft.propose(b"first")
+    if name == "query":
+        with pytest.raises(QueryFailed):
+            await node.raft.query(b"")
+    elif name == "snapshot":
+        setattr(kind, name, staticmethod(method))  # the first snapshot must succeed
+        with pytest.raises(StateMachineError):
+            await node.raft.make_snapshot()
+    problem = await warning_for(cluster, node, name)
+    assert problem.text in messages(caplog, logging.WARNING)
+    assert "private data" not in problem.text
+    assert await node.raft.propose(b"second") == b"second:1"
+
+
+class Refusing(Tally):
+    def query(self, data: bytes) -> bytes:
+        raise RejectEntry("no such key") if data else KeyError(data)
+
+
+@simulated(1, machine=Refusing, raft_config=FEW_HEARTBEATS)
+async def test_a_warning_ends_and_a_refused_query_causes_none(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    with pytest.raises(QueryFailed):
+        await node.raft.query(b"")
+    problem = await warning_for(cluster, node, "query")
+    assert Path(__file__).name in problem.text
+    for _ in range(62):
+        with pytest.raises(QueryFailed):
+            await node.raft.query(b"refused")
+        await asyncio.sleep(1)
+    assert node.raft.inspect().problems == ()
+
+
+# -- slow methods ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["apply", "query", "snapshot", "digest"])
+@simulated(0, state_check_interval=1)
+async def test_a_slow_method_is_named(cluster: SimulatedCluster, name: str) -> None:
+    cluster.make_machine = type("Slow", (Tally,), {name: take_two_seconds})
+    await cluster.start(1)
+    node = await cluster.leader()
+    await node.raft.propose(b"entry")
+    if name == "query":
+        await node.raft.query(b"")
+    await warning_for(cluster, node, name)
+
+
+class SlowDigest(Tally):
+    seconds = 0.5
+    digests = 0
+
+    async def digest(self) -> bytes:
+        self.digests += 1
+        await asyncio.sleep(self.seconds)
+        return self.encode()
+
+
+@simulated(0, machine=SlowDigest, state_check_interval=1, raft_config=FEW_HEARTBEATS)
+async def test_a_slow_digest_takes_a_hundredth_of_the_time(cluster: SimulatedCluster) -> None:
+    await cluster.start(2, first_leader=1)
+    await asyncio.sleep(110)
+    for node in cluster.running():
+        assert isinstance(node.machine, SlowDigest)
+        assert node.machine.digests in (3, 4)  # after 1, 51 and 101 s, and maybe at the start
+
+
+@simulated(0, machine=SlowDigest, state_check_interval=1, raft_config=FEW_HEARTBEATS)
+async def test_a_member_that_catches_up_does_not_repeat_each_slow_digest(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(SlowDigest, "seconds", 0.0)
+    await cluster.start(3, first_leader=1)
+    await cluster.wait_applied()
+    late = await follower(cluster)
+    await late.stop()
+    await asyncio.sleep(10)
+    late.start()
+    machine = late.machine
+    assert isinstance(machine, SlowDigest)
+    machine.seconds = 0.5
+    await cluster.wait_applied()
+    assert 1 <= machine.digests <= 3  # the start can check its stop snapshot and its log
+
+
+# -- callbacks ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("callback", [*ENDINGS, raise_key_error])
+@simulated(1)
+async def test_a_failed_callback_is_named(
+    cluster: SimulatedCluster, callback: Callable[[int], Any]
+) -> None:
+    node = await cluster.leader()
+    node.raft.on_leader_change(callback)
+    await warning_for(cluster, node, "on_leader_change")
+    assert await node.raft.propose(b"entry") == b"entry:1"
+
+
+@pytest.mark.parametrize("slow", ["start", "stop"])
+@simulated(1)
+async def test_a_callback_that_delays_the_end_of_a_leadership_is_named(
+    cluster: SimulatedCluster, slow: str
+) -> None:
+    node = await cluster.leader()
+    has_started = asyncio.Event()
+
+    async def start(_: int) -> None:
+        has_started.set()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        if slow == "start":
+            await asyncio.sleep(2)
+
+    stop: Callable[[int], Awaitable[object]] | None = take_two_seconds if slow == "stop" else None
+    task = node.raft.on_leader_change(start, stop)
+    await has_started.wait()
+    await task.close()
+    problem = await warning_for(cluster, node, "on_leader_change")
+    assert f"`{slow}`" in problem.text
