@@ -391,6 +391,7 @@ class RaftNode(Generic[Machine_co]):
             own_membership=self._own_membership,
             discovery=discovery,
             readiness=self.readiness,
+            has_extension=type(self.extension) is not Extension,
             on_rejected=self._on_rejected,
         )
 

@@ -86,6 +86,7 @@ class PeerHandlers:
         own_membership: OwnMembership,
         discovery: Discovery,
         readiness: Readiness,
+        has_extension: bool,
         on_rejected: Callable[[RaftifyError], None],
     ) -> None:
         self._context = context
@@ -105,6 +106,7 @@ class PeerHandlers:
         self._removal = removal
         self.api = api
         self.leader = leader
+        self.has_extension = has_extension
         self.latencies = context.latencies
         self.check_health = readiness.check
         self.broadcast_commit = broadcaster.broadcast_commits

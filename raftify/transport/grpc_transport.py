@@ -268,7 +268,11 @@ class _Listener:
         interceptor = DecodeErrorInterceptor(self.servicer.admission)
         server = create_server(self._config, [interceptor], is_peer_port=self._is_peer_port)
         register(self.servicer, server)
-        server.add_generic_rpc_handlers([self.servicer.health, self.servicer.services])
+        server.add_generic_rpc_handlers([self.servicer.health])
+        # This router tells callers to retry until it has methods. So a port that never gets any
+        # must not have it. gRPC then answers an unknown method with UNIMPLEMENTED.
+        if service.has_extension and not self._is_peer_port:
+            server.add_generic_rpc_handlers([self.servicer.services])
         try:
             self._bind(server, addresses)
         except RuntimeError as error:

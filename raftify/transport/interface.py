@@ -379,6 +379,11 @@ class PeerApi(Protocol):
     @property
     def latencies(self) -> Latencies: ...
 
+    @property
+    def has_extension(self) -> bool:
+        """True if the node has an `Extension`, which can add gRPC methods after the start."""
+        ...
+
     async def check_health(self) -> Health: ...
 
     def handshake(self, to_id: int = 0) -> Handshake:

@@ -261,6 +261,7 @@ class FakeService(FakeRemote):
         super().__init__(node)
         self.api = self.leader = self
         self.latencies = Latencies()
+        self.has_extension = False
 
     async def forward(
         self,

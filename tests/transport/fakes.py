@@ -162,6 +162,8 @@ class FakeNode:
 
     # -- PeerApi ------------------------------------------------------------------------
 
+    has_extension = False
+
     @property
     def api(self) -> NodeApi:
         return self

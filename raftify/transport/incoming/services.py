@@ -2,8 +2,9 @@
 
 A gRPC server cannot get new methods after its start, but a program adds its gRPC services to a node
 that already runs. These methods also need the roles and limits of the node's own RPCs. So the
-server has a `GrpcRouter` from the start, which looks up each call in a table. `serve` adds methods
-to it, and removes them. A second router, with a fixed table, serves the health checks.
+client port of a node with an `Extension` has a `GrpcRouter` from the start, which looks up each
+call in a table. `serve` adds methods to it, and removes them. A second router, with a fixed table,
+serves the health checks of each node.
 
 For example, a client calls "/example.Shop/Call". The router checks that the caller may
 read, and counts the call (`limits.py`). Call is a *short* method: it is unary, and does not wait
