@@ -22,6 +22,7 @@ FAULTS: dict[str, Fault] = {
     "partial partition": network_faults.partial,
     "flapping links": network_faults.flapping,
     "slow links": network_faults.slow_links,
+    "connection resets": network_faults.resets,
     "disk full": disk_faults.disk_full,
     "map full": disk_faults.map_full,
     "disk stalled": disk_faults.disk_stalled,

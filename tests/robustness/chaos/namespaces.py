@@ -50,7 +50,7 @@ def enter() -> str:
         return ""
     if sys.platform != "linux":
         return "network namespaces need Linux"
-    for tool in ("unshare", "ip", "nsenter", "mount"):
+    for tool in ("unshare", "ip", "nsenter", "mount", "ss"):
         if shutil.which(tool) is None:
             return f"the program `{tool}` is missing"
     unshare = ["unshare", "--net", "--mount", "--propagation", "private"]
@@ -144,6 +144,10 @@ class NamespaceNetwork(Network):
         if not self._can_delay:
             narrow = ["tbf", "rate", _SLOW_RATE, "burst", "4kb", "latency", "2s"]
             await run(*tc, "replace", "dev", "eth0", "root", *narrow)
+
+    async def reset(self, name: str) -> None:
+        # This needs a kernel with CONFIG_INET_DIAG_DESTROY, which the usual distributions have.
+        await run(*self.prefix(name), "ss", "--kill", "--tcp", "state", "established")
 
 
 async def run(*command: str, check: bool = True) -> bool:

@@ -1,4 +1,4 @@
-"""Network faults: partitions, blocked directions, and slow or unstable links."""
+"""Network faults: partitions, blocked directions, slow or unstable links, and resets."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from tests.robustness.chaos.cluster import Machine
 from tests.robustness.chaos.context import ELECTION_SECONDS, FAULT_SECONDS, RunContext
 
 SLOW_SECONDS = 0.1
+#: The longest time between two resets.
+RESET_SECONDS = 0.05
 
 
 async def partition(context: RunContext) -> None:
@@ -77,6 +79,23 @@ async def slow_links(context: RunContext) -> None:
     await context.cluster.network.slow(slow.name, SLOW_SECONDS)
     await context.wait(*FAULT_SECONDS)
     await _restore(context)
+
+
+async def resets(context: RunContext) -> None:
+    """Reset the connections of one machine so often that some break just after their handshake.
+
+    The node is paused during each reset, so its event loop sees the changes of a connection late.
+    """
+    machine = await context.leader_or_any()
+    loop = asyncio.get_running_loop()
+    end = loop.time() + context.random.uniform(*FAULT_SECONDS)
+    while loop.time() < end:
+        context.stop(machine)
+        try:
+            await context.cluster.network.reset(machine.name)
+        finally:
+            context.resume(machine)
+        await context.wait(0, RESET_SECONDS)
 
 
 async def _isolate(context: RunContext, inside: list[Machine]) -> None:

@@ -91,6 +91,16 @@ async def test_slow_link_delays_data_without_loss() -> None:
         assert loop.time() - began >= 0.2
 
 
+async def test_a_reset_ends_only_the_connections_of_its_machine() -> None:
+    async with echoing_pair() as (network, reader, writer):
+        for name in ("c", "b"):
+            writer.write(b"1")
+            assert await reader.readexactly(1) == b"1"
+            await network.reset(name)
+        with pytest.raises(ConnectionResetError):
+            await reader.read(1)
+
+
 async def test_connection_to_a_stopped_machine_is_closed() -> None:
     network = ProxyNetwork()
     await network.attach("a")

@@ -1,4 +1,4 @@
-"""The interface of the network between the machines: block directions and delay links.
+"""The interface of the network between the machines: block, delay and reset connections.
 
 There are two implementations. In `NamespaceNetwork`, each machine has its own network stack, and
 blocked packets are lost. `ProxyNetwork` works on systems without network namespaces.
@@ -52,6 +52,10 @@ class Network(ABC):
     @abstractmethod
     async def slow(self, name: str, seconds: float) -> None:
         """Delay all data that a machine sends by `seconds`; 0 removes the delay."""
+
+    @abstractmethod
+    async def reset(self, name: str) -> None:
+        """Reset the TCP connections of a machine. It can connect again at once."""
 
     async def cut_both(self, one: str, other: str) -> None:
         await self.cut(one, other)

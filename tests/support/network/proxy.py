@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
+import struct
 from collections import defaultdict
 from itertools import permutations
 
@@ -16,6 +18,8 @@ from examples.support.children import free_ports
 from tests.support.network.interface import Network
 
 _BLOCK = 1 << 16
+#: With this value of SO_LINGER, closing a socket sends RST instead of FIN.
+_NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class Direction:
@@ -51,6 +55,8 @@ class ProxyNetwork(Network):
         self._ports: dict[tuple[str, str], int] = {}
         self._servers: dict[tuple[str, str], asyncio.Server] = {}
         self._connections: set[asyncio.Task[None]] = set()
+        #: The two machines of each socket that forwards data.
+        self._ends: dict[asyncio.StreamWriter, tuple[str, str]] = {}
 
     async def open(self) -> None:
         return
@@ -109,6 +115,13 @@ class ProxyNetwork(Network):
         for other in self._addresses:
             self._directions[name, other].delay = seconds
 
+    async def reset(self, name: str) -> None:
+        for end, machines in self._ends.items():
+            if name in machines and not end.is_closing():
+                own = end.get_extra_info("socket")
+                own.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                end.transport.abort()
+
     async def _forward_connection(
         self, source: str, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
@@ -123,6 +136,7 @@ class ProxyNetwork(Network):
             host, port = self._addresses[target].split(":")
             far_reader, far_writer = await asyncio.open_connection(host, int(port))
             ends.append(far_writer)
+            self._ends.update(dict.fromkeys(ends, (source, target)))
             pipes = [
                 asyncio.create_task(_pipe(reader, far_writer, outbound)),
                 asyncio.create_task(_pipe(far_reader, writer, inbound)),
@@ -137,6 +151,7 @@ class ProxyNetwork(Network):
             pass  # the machine is down or was removed: close the connection of the caller
         finally:
             for end in ends:
+                self._ends.pop(end, None)
                 end.close()
             for end in ends:  # `close` of the network may cancel this wait
                 with contextlib.suppress(OSError):
