@@ -6,6 +6,7 @@ and must not load the transport.
     private_names.py   lists the private names that the workarounds use
     cancellation.py    prevents the leaks of cancelled calls
     handlers.py        prevents the leaks of a server's handlers
+    untraced.py        keeps the interceptors of tracing libraries off the streams
     writes.py          keeps the status of a stream
     server_tasks.py    prevents a crash of a server
     poller.py          finds the thread that delivers gRPC's events

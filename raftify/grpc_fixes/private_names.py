@@ -58,8 +58,18 @@ POLL: Final = PrivateName(
     CORE_MODULE, "PollerCompletionQueue", POLLER_FUNCTION, "calls can hang after a fork"
 )
 THREADING: Final = PrivateName(CORE_MODULE, "", "threading", "calls can hang under gevent")
+#: The originals of the functions of `grpc.aio` that create channels and servers.
+FACTORIES: Final = {
+    name: PrivateName(module, "", name, "a tracing library can break the streams")
+    for module, name in (
+        ("grpc.aio._channel", "insecure_channel"),
+        ("grpc.aio._channel", "secure_channel"),
+        ("grpc.aio._server", "server"),
+    )
+}
 
-PRIVATE_NAMES: Final = (CANCEL, CORE_CALL, SEND, BATCH_ERROR, SERVER_LOOP, POLL, THREADING)
+_ATTRIBUTES: Final = (CANCEL, CORE_CALL, SEND, BATCH_ERROR, SERVER_LOOP, POLL, THREADING)
+PRIVATE_NAMES: Final = (*_ATTRIBUTES, *FACTORIES.values())
 
 
 def warn_of_missing_names(logger: logging.Logger) -> None:

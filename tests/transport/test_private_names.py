@@ -11,7 +11,7 @@ import pytest
 import raftify
 from raftify import Config, create_client
 from raftify.grpc_fixes import grpc_forks, poller, wakeups
-from raftify.grpc_fixes.private_names import PRIVATE_NAMES, THREADING
+from raftify.grpc_fixes.private_names import FACTORIES, PRIVATE_NAMES, THREADING
 from raftify.grpc_fixes.writes import direct_write_of
 from raftify.transport.connection.channel import Dialer
 from tests.support.local_cluster import LocalCluster
@@ -23,7 +23,8 @@ def test_grpcio_has_each_private_name() -> None:
 
 
 def test_only_the_workarounds_use_private_names() -> None:
-    names = [each.name for each in PRIVATE_NAMES if each is not THREADING]
+    common_words = [THREADING, *FACTORIES.values()]
+    names = [each.name for each in PRIVATE_NAMES if each not in common_words]
     pattern = re.compile(rf"cygrpc|grpc(\.aio)?\._[a-z]|[.\"(](?<!self\.)({'|'.join(names)})\b")
     texts = {path: path.read_text() for path in Path(raftify.__file__).parent.rglob("*.py")}
     users = {path.parent for path, text in texts.items() if "grpc" in text and pattern.search(text)}

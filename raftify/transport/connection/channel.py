@@ -14,10 +14,10 @@ connects, and checks the revocation list if `TlsConfig.crl` is set.
 Invariants:
 
 - raftify creates each channel and server with `open_channel` or `create_server`. They apply the
-  checks for forks (`grpc_forks.py`), and the fixes in `grpc_fixes/` for slow event loops and, for
-  channels, for gevent.
+  checks for forks (`grpc_forks.py`), and the fixes in `grpc_fixes/` for slow event loops, for
+  tracing libraries and, for channels, for gevent.
 - A `Dialer` runs at most one attempt to connect at a time. An attempt continues if its callers time
-  out or are cancelled.
+  out or are cancelled, but it has a time limit.
 - Two channels never share a TCP connection, so heartbeats do not queue behind a snapshot.
 """
 
@@ -43,6 +43,7 @@ from raftify.grpc_fixes.grpc_forks import (
     small_poller_stack,
 )
 from raftify.grpc_fixes.poller import native_poller
+from raftify.grpc_fixes.untraced import untraced
 from raftify.grpc_fixes.wakeups import reading_all_wakeups
 from raftify.peers import Address
 from raftify.transport.connection.rpc_errors import (
@@ -217,13 +218,14 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
     except ConfigError as error:
         raise PeerUnreachable(f"cannot connect: {error}") from error
     tls, options = config.tls, channel_options(config)
+    channel: Channel
     with reading_all_wakeups(), small_poller_stack(), native_poller():
         if tls is None:
-            channel = grpc.aio.insecure_channel(address, options=options)
+            channel = untraced("insecure_channel")(address, options)
         else:
             if name := dns_name or tls.server_name_override:
                 options = (*options, ("grpc.ssl_target_name_override", name))
-            channel = grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
+            channel = untraced("secure_channel")(address, channel_credentials(tls), options)
     record_opened(channel)
     return channel
 
@@ -235,7 +237,7 @@ def create_server(
     check_process()
     options = server_options(config, is_peer_port=is_peer_port)
     with reading_all_wakeups(), small_poller_stack():
-        server = grpc.aio.server(interceptors=interceptors, options=options)
+        server: Server = untraced("server")(interceptors=interceptors, options=options)
     record_opened(server)
     return server
 
@@ -289,9 +291,29 @@ def register(servicer: RaftServiceServicer, server: Server) -> None:
 #: a call, so `Dialer` calls this method to get the reason.
 _DIAGNOSIS_METHOD: Final = "/raftify.RaftService/Why"
 _DIAGNOSIS_TIMEOUT: Final = 1.0
+#: Seconds after which `Dialer` replaces a channel that is neither ready nor has failed. gRPC limits
+#: only each handshake. The time allows for a resolver whose first name servers do not answer.
+_ATTEMPT_TIMEOUT: Final = 20.0
 
+_CONNECTING = grpc.ChannelConnectivity.CONNECTING
 _READY = grpc.ChannelConnectivity.READY
 _FAILED = (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN)
+
+
+async def _try_to_connect(channel: Channel) -> bool:
+    """Return True when `channel` is ready, or False when it has failed.
+
+    gRPC changes the state on its threads, and a late event loop misses changes. A channel can be
+    IDLE, connect, lose the connection and be IDLE again before a wait begins. A wait for the end of
+    IDLE would then last forever. CONNECTING is the only state that gRPC always ends by itself.
+    """
+    while (state := channel.get_state(try_to_connect=True)) is not _READY:
+        if state in _FAILED:
+            return False
+        # gRPC never frees the memory of a cancelled wait. So the wait is shielded, and ends when
+        # the channel is closed.
+        await asyncio.shield(channel.wait_for_state_change(_CONNECTING))
+    return True
 
 
 class Dialer:
@@ -401,17 +423,18 @@ class Dialer:
             self._channel = open_channel(self._address, self._config, dns_name=dns_name)
             self._stub = stub_of(self._channel)
         channel, stub = self._channel, self._stub
-        state = channel.get_state(try_to_connect=True)
-        while state is not _READY:
-            if state in _FAILED:
-                failure = await self._diagnose_failure(channel)
-                await self._close_channel()
-                raise failure
-            # gRPC never frees the memory of a cancelled wait. So the wait is shielded, and ends
-            # when the channel is closed.
-            await asyncio.shield(channel.wait_for_state_change(state))
-            state = channel.get_state(try_to_connect=True)
-        return stub
+        try:
+            async with asyncio.timeout(_ATTEMPT_TIMEOUT):
+                if await _try_to_connect(channel):
+                    return stub
+        except TimeoutError:
+            failure: TransportError = PeerUnreachable(
+                f"no connection to {self._address} within {_ATTEMPT_TIMEOUT:g} s and no error"
+            )
+        else:
+            failure = await self._diagnose_failure(channel)
+        await self._close_channel()
+        raise failure
 
     async def _diagnose_failure(self, channel: grpc.aio.Channel) -> TransportError:
         """Return the reason why `channel` could not connect."""

@@ -1,11 +1,13 @@
-"""The error for an unreachable node describes the cause."""
+"""Each attempt to connect ends, and the error for an unreachable node describes the cause."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
+from typing import Any
 
 import grpc
 import pytest
@@ -16,6 +18,15 @@ from raftify.transport.connection.channel import Dialer
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
+
+#: An empty SETTINGS frame. gRPC calls a connection ready when this frame has arrived.
+HTTP2_SETTINGS = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
+
+
+async def complete_handshake(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer), suppress(ConnectionError, asyncio.CancelledError):
+        writer.write(HTTP2_SETTINGS)
+        await reader.read()
 
 
 @asynccontextmanager
@@ -76,3 +87,60 @@ async def test_another_kind_of_server() -> None:
         async with dialing(f"127.0.0.1:{port}") as dialer:
             with pytest.raises(PeerUnreachable, match="another program listens there"):
                 await dialer.stub(timeout=10)
+
+
+async def test_an_attempt_continues_if_its_connection_breaks_while_the_loop_is_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The channel is IDLE, READY and IDLE again between two steps of the event loop."""
+    kind: Any = type(grpc.aio.insecure_channel("127.0.0.1:1"))
+    get_state = kind.get_state
+
+    def block_until(channel: grpc.aio.Channel, state: grpc.ChannelConnectivity) -> None:
+        deadline = time.monotonic() + 10
+        while get_state(channel) is not state:
+            assert time.monotonic() < deadline
+            time.sleep(0.001)
+
+    def get_state_late(channel: grpc.aio.Channel, *, try_to_connect: bool) -> object:
+        monkeypatch.undo()
+        state = get_state(channel, try_to_connect)
+        with listener.accept()[0] as connection:
+            connection.sendall(HTTP2_SETTINGS)
+            block_until(channel, grpc.ChannelConnectivity.READY)
+        block_until(channel, grpc.ChannelConnectivity.IDLE)
+        broken.set()
+        return state
+
+    broken = asyncio.Event()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(10)
+        monkeypatch.setattr(kind, "get_state", get_state_late)
+        async with dialing(f"127.0.0.1:{listener.getsockname()[1]}") as dialer:
+            connecting = asyncio.create_task(dialer.stub(timeout=5))
+            await broken.wait()
+            async with await asyncio.start_server(complete_handshake, sock=listener):
+                await asyncio.wait([connecting])
+                assert connecting.exception() is None
+                await dialer.close()
+
+
+async def test_an_attempt_without_a_result_ends_and_the_next_one_has_a_new_channel(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """For example, gRPC waits for a name server that does not answer."""
+    kind: Any = type(grpc.aio.insecure_channel("127.0.0.1:1"))
+    channels = set()
+
+    def get_state(channel: grpc.aio.Channel, **_: bool) -> grpc.ChannelConnectivity:
+        channels.add(channel)
+        states = grpc.ChannelConnectivity
+        return states.CONNECTING if len(channels) == 1 else states.READY
+
+    monkeypatch.setattr(kind, "get_state", get_state)
+    monkeypatch.setattr(f"{Dialer.__module__}._ATTEMPT_TIMEOUT", 0.05, raising=False)
+    async with dialing(free_address()) as dialer:
+        with pytest.raises(PeerUnreachable):
+            await dialer.stub(timeout=2)
+        await dialer.stub(timeout=2)
+    assert len(channels) == 2
