@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+
 import pytest
 
 from raftify.core.types import Snapshot
+from raftify.errors import SnapshotTemporarilyUnavailable
 from raftify.testing.simulation import SimulatedCluster
+from raftify.wire.records import SnapshotDescriptor
+from tests.support.machines import PlainTally
 from tests.support.simulation import simulated
 
 
@@ -32,3 +38,24 @@ async def test_a_snapshot_is_not_stored_before_its_membership(
     assert storage.membership().index < change.index
     await follower.raft.make_snapshot()
     assert stored == [change.index]
+
+
+@simulated(machine=PlainTally)
+async def test_a_snapshot_has_no_membership_from_after_its_index(cluster: SimulatedCluster) -> None:
+    """A node that restores such a snapshot would apply the change a second time."""
+    leader, follower = cluster.nodes[1], cluster.nodes[2]
+    state = follower.runtime.state
+    await leader.raft.propose(b"the next snapshot has something to save")
+    await cluster.wait_applied()
+    follower.stall(disk=False)
+    await leader.raft.propose(b"the snapshot waits until this entry is applied")
+    await cluster.until(lambda: state.conf_applied_index > state.applied)
+    taking = asyncio.ensure_future(follower.raft.make_snapshot())
+    change = await leader.raft.add_learner(9, "absent:1", blocking=False)
+    await cluster.until(lambda: state.membership.index == change.index)
+    assert state.applied < change.index - 1
+    follower.unstall()
+    with suppress(SnapshotTemporarilyUnavailable):
+        await taking
+    snapshot = follower.runtime.storage.latest_snapshot()
+    assert SnapshotDescriptor.decode(snapshot.data).membership.index <= snapshot.metadata.index

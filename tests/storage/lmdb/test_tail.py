@@ -117,6 +117,16 @@ def test_replaced_entries_do_not_return_after_a_crash(tmp_path: Path, low: int) 
             assert again.entries(2, again.last_index() + 1) == expected
 
 
+@pytest.mark.parametrize("hard_state", [HardState(1, 3, LAST), HardState(2, 0, LAST)])
+def test_a_vote_or_term_that_is_written_with_entries_survives_a_crash(
+    storage: LmdbStorage, hard_state: HardState
+) -> None:
+    """The tail file has neither. A node that forgets its vote could vote twice in one term."""
+    storage.write(WriteBatch(entries=make_entries(LAST + 1, LAST + 2), hard_state=hard_state))
+    with closing(LmdbStorage.create(crashed(storage))) as again:
+        assert again.initial_state().hard_state == hard_state
+
+
 def test_a_clean_stop_moves_all_entries_to_lmdb(storage: LmdbStorage) -> None:
     storage.close()
     assert not (path_of(storage) / "log.tail").exists()
