@@ -22,4 +22,5 @@ from raftify.grpc_fixes.private_names import FACTORIES
 def untraced(name: str) -> Callable[..., Any]:
     """Return the original of the function `name` of `grpc.aio`; see `FACTORIES`."""
     original = FACTORIES[name]
-    return getattr(original.owner(), original.name, getattr(grpc.aio, name))
+    public: Callable[..., Any] = getattr(grpc.aio, name)
+    return getattr(original.owner(), original.name, public)
