@@ -80,8 +80,8 @@ async def test_a_timeout_blames_the_other_members_only_before_the_commit(
 async def test_fail_all_raises_a_separate_exception_for_each_waiter() -> None:
     waiters: EntryWaiters[bytes] = EntryWaiters("proposal")
     futures = [make_future() for _ in range(3)]
-    for i, future in enumerate(futures):
-        waiters.add(term=1, index=i, future=future, deadline=9.0)
+    for index, future in enumerate(futures, start=1):
+        waiters.add(term=1, index=index, future=future, deadline=9.0)
     waiters.fail_all(lambda: OutcomeUnknown("lost"))
     for future in futures:
         with pytest.raises(OutcomeUnknown, match=r"^lost$"):
