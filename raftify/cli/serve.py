@@ -13,7 +13,8 @@ Invariants:
 - The exit code is 2 for wrong settings, for errors of the storage, and if the other nodes reject
   this node, for example at its start after a removal. It is 1 for a rejected certificate, and for
   an address that the machine does not have yet, because a restart can help.
-- The exit code is 0 after SIGTERM or SIGINT, and when the node has applied its own removal.
+- The exit code is 0 after SIGTERM or SIGINT, and when the node has applied its own removal. Any
+  other cancellation of the main task ends the process with its traceback and exit code 1.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import inspect
 import os
 import signal
 import sys
+from collections.abc import Awaitable
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -57,7 +59,7 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.errors.arguments import signature_of
-from raftify.errors.logs import configure_logs, logs_around_setup, logs_json
+from raftify.errors.logs import configure_logs, flush_logs, logs_around_setup, logs_json, queue_logs
 from raftify.errors.text import printable
 from raftify.errors.tracebacks import place_of
 from raftify.health.machine_reports import problems_of
@@ -165,10 +167,10 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     # The user's module may configure logging, so it is imported before `set_up_logs`.
     state = import_callable(arguments.state)
     setup = set_up_logs(arguments.setup, level, as_json=as_json)
-    # The signal handlers cancel the main task, so a cancellation is a normal stop.
-    with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
+    queue_logs()
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            runner.run(_run_node(state, setup, startup, config, arguments))
+            runner.run(_until_signal(_run_node(state, setup, startup, config, arguments)))
         except CommittedLogConflict as error:
             raise StorageError(str(error)) from error
         except CertificateRejected:
@@ -214,6 +216,25 @@ def check_setup(setup: object) -> None:
     )
 
 
+async def _until_signal(work: Awaitable[None]) -> None:
+    """Await `work`, and cancel it after SIGINT or SIGTERM. Any other cancellation is raised."""
+    task = asyncio.current_task()
+    signalled = asyncio.Event()
+
+    def stop() -> None:
+        assert task is not None
+        signalled.set()
+        task.cancel()
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        handle_signal(number, stop)
+    try:
+        await work
+    except asyncio.CancelledError:
+        if not signalled.is_set():
+            raise
+
+
 async def _run_node(
     state: Any, setup: Any, startup: Startup, config: Config, arguments: argparse.Namespace
 ) -> None:
@@ -221,10 +242,6 @@ async def _run_node(
     # Other commands start faster without these modules.
     from raftify.monitoring.http import serve_http  # noqa: PLC0415
 
-    task = asyncio.current_task()
-    assert task is not None
-    for number in (signal.SIGINT, signal.SIGTERM):
-        handle_signal(number, task.cancel)
     start: Any = load_addon().node_factory(state, setup, startup, arguments)
     if start is None:
         start = partial(Raft.open, _create_machine(state, arguments))
@@ -256,8 +273,11 @@ async def _run_node(
             with suppress(DeadlineExceeded):  # wait without limit; the node logs what it waits for
                 await raft.ready()
                 break
-        with suppress(BrokenPipeError):  # a closed standard output must not stop the node
-            _print_started(raft, arguments)
+        with suppress(OSError):  # a closed standard output must not stop the node
+            # The line follows the log. It is omitted if it would block in the same full pipe.
+            is_shared = os.path.sameopenfile(1, 2)  # noqa: ASYNC240 - reads no disk
+            if await asyncio.to_thread(flush_logs) or not is_shared:
+                _print_started(raft, arguments)
         await raft.wait_until_stopped()
 
 

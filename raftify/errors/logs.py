@@ -3,18 +3,26 @@
 The log goes to standard error, as text or as JSON lines. A lasting fault could fill it with one
 warning. So an equal warning is logged at most three times in a minute, and its next line after that
 minute has the number of omitted ones. Warnings that differ only in a duration count as equal.
+
+A write to a pipe blocks while its reader does not read, and would freeze a node. So after
+`queue_logs`, the lines wait in a queue, and a thread writes them.
 """
 
 from __future__ import annotations
 
+import atexit
 import json
 import logging
+import os
 import re
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Final
+from logging.handlers import QueueListener
+from queue import Full, Queue
+from typing import Any, Final
 
 from raftify.errors.text import printable
 
@@ -23,6 +31,10 @@ _MAX_REPEATS: Final = 3
 _REPEAT_SECONDS: Final = 60.0
 #: The number of different warnings that are counted. The least recent one is forgotten first.
 _MAX_WARNINGS: Final = 256
+#: The number of lines that can wait for the reader of standard error.
+_MAX_LINES: Final = 10_000
+#: Seconds that `flush_logs` waits for that reader.
+_FLUSH_SECONDS: Final = 2.0
 _DURATION: Final = re.compile(r"[\d.]+ m?s\b")
 #: No configuration names this logger, so it shows whether all existing loggers were disabled.
 _UNUSED_LOGGER: Final = logging.getLogger("raftify-unused")
@@ -84,6 +96,59 @@ class _Handler(logging.StreamHandler):  # type: ignore[type-arg]  # of standard 
             return f"{time} {record.levelname} {record.name}: {message}{''.join(lines)}"
         values = {"time": time, "level": record.levelname, "logger": record.name}
         return json.dumps(values | {"message": message} | ({"traceback": stack} if stack else {}))
+
+
+class _QueuedStream(QueueListener):
+    """The stream of a handler, in place of standard error. It drops lines if its queue is full.
+
+    A `QueueHandler` in front of that handler would not be sufficient. A blocked write would hold
+    the locks of the handler and of `sys.stderr`, and Python waits for both at its exit.
+    """
+
+    queue: Queue[str]
+
+    def __init__(self) -> None:
+        super().__init__(Queue(_MAX_LINES))
+        self._file = sys.stderr
+        with suppress(OSError):  # `sys.stderr` may be no file
+            self._file = os.fdopen(sys.stderr.fileno(), "w", errors="replace", closefd=False)
+        # Each counter has one writer, so they need no lock.
+        self._dropped = 0
+        self._reported = 0
+        self.start()
+
+    def write(self, line: str) -> None:
+        try:
+            self.queue.put_nowait(line)
+        except Full:
+            self._dropped += 1
+
+    def handle(self, record: Any) -> None:
+        with suppress(OSError, ValueError):  # standard error is closed, or its disk is full
+            self._file.write(record)
+            self._file.flush()
+        count = self._dropped - self._reported
+        if count and self.queue.qsize() < _MAX_LINES // 2:  # the report needs room, too
+            self._reported += count
+            logging.getLogger("raftify").error("dropped %d log lines: stderr was not read", count)
+
+    def wait_until_written(self) -> bool:
+        with self.queue.all_tasks_done:
+            return not self.queue.unfinished_tasks or self.queue.all_tasks_done.wait(_FLUSH_SECONDS)
+
+
+def queue_logs() -> None:
+    """Let no handler of the root logger wait for standard error, also if the user has added it."""
+    for handler in logging.root.handlers:
+        if isinstance(handler, logging.StreamHandler) and handler.stream is sys.stderr:
+            handler.setStream(_QueuedStream())
+    atexit.register(flush_logs)
+
+
+def flush_logs() -> bool:
+    """Wait briefly until the queued lines are written. Return False if they are not."""
+    streams = [getattr(handler, "stream", None) for handler in logging.root.handlers]
+    return all(s.wait_until_written() for s in streams if isinstance(s, _QueuedStream))
 
 
 def configure_logs(level: int | str, *, as_json: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import sys
@@ -122,6 +123,23 @@ def test_data_that_needs_an_operator_has_exit_code_2(
     monkeypatch.setattr("raftify.cli.serve.configure_logs", Mock())
     assert main(["serve", TALLY, "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
     assert "the reason" in capsys.readouterr().err
+
+
+class CancelsMainTask(Tally):
+    def __init__(self) -> None:
+        super().__init__()
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+
+
+async def test_a_cancellation_without_a_signal_is_a_failure(tmp_path: Path) -> None:
+    address = free_address()
+    serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}")
+    async with program("-m", "raftify.cli.main", *serve, f"{__name__}:CancelsMainTask") as server:
+        output, _ = await server.communicate()
+    assert server.returncode == 1
+    assert b"CancelledError" in output
 
 
 async def serve_beside_false_libraries(
