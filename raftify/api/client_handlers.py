@@ -109,7 +109,7 @@ class ClientHandlers:
         self.request_id = membership.request_id
         self.set_peers = membership.set_peers
         self.transfer_leader = transfer.transfer
-        self.backup = backups.read
+        self.backup = backups.send
 
     # -- proposals and reads ----------------------------------------------------------------
 

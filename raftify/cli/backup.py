@@ -45,6 +45,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -93,6 +94,7 @@ from raftify.storage.history.backup_file import (
 )
 from raftify.transport.interface import NodeApi
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.wire.records import BackupChunk
 
 #: The downloads that are tried from one member. A download must begin again if the member compacts
 #: or replaces entries that it has not sent yet.
@@ -531,12 +533,10 @@ async def _download(
     """Replace the content of `file` by a backup of `node`. `--timeout` applies to each chunk."""
     file.seek(0)
     file.truncate()
-    # The empty id begins a new backup.
-    chunk = await node.backup(
-        "", timeout=arguments.timeout, stale=arguments.stale, is_temporary=arguments.is_temporary
-    )
-    update = progress.step("receiving")
-    while True:
+    begin_receiving = cache(lambda: progress.step("receiving"))
+
+    async def write(chunk: BackupChunk) -> None:
+        update = begin_receiving()
         file.write(chunk.data)
         if file.tell() == len(chunk.data):
             on_first_chunk()
@@ -544,10 +544,10 @@ async def _download(
         if file.tell() % _SYNC_BYTES < len(chunk.data):
             sync_file(file.fileno())
         update(file.tell(), chunk.total_bytes)
-        # `total_bytes` is 0 while the member does not know the size yet.
-        if 0 < chunk.total_bytes <= file.tell():
-            return
-        chunk = await node.backup(chunk.backup_id, timeout=arguments.timeout)
+
+    await node.backup(
+        write, timeout=arguments.timeout, stale=arguments.stale, is_temporary=arguments.is_temporary
+    )
 
 
 def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:

@@ -2,8 +2,9 @@
 
 A backup must not pause the state machine, and must also work on a full disk. So a backup needs no
 new snapshot. Any member can send data that it has already: a header, the entries after its latest
-snapshot, the file of that snapshot, and a SHA-256 of all these bytes. The caller fetches one chunk
-with each request. A task prepares the next chunk only when the previous one was taken.
+snapshot, the file of that snapshot, and a SHA-256 of all these bytes. A backup is one call, so
+a proxy cannot divide it among members. The next chunk is read only when the caller has taken the
+previous one.
 
 Example: node 2 has a snapshot at index 100, and a caller begins a backup. Node 2 gets the commit
 index 150 from the leader (a read index), and waits until it has applied that entry. It opens the
@@ -42,12 +43,10 @@ from raftify.errors import (
     LogTemporarilyUnavailable,
     NoLeader,
     Overloaded,
-    RaftifyError,
     Rejected,
     StorageCorrupted,
     Unavailable,
 )
-from raftify.errors.timeouts import timed_out
 from raftify.node.apply.applier import (
     FETCH_RETRY_INTERVAL,
     agreed_state,
@@ -59,11 +58,12 @@ from raftify.node.leader_client import LeaderClient
 from raftify.node.snapshots import SnapshotManager
 from raftify.storage.history.backup_file import BackupHeader, encode_backup_entries
 from raftify.transport.connection.channel import payload_limit
+from raftify.transport.interface import BackupWriter
 from raftify.wire.records import BackupChunk, SnapshotDescriptor
 
 #: Maximum number of backups that run at a time. Each keeps a file open, and delays compaction.
 _MAX_BACKUPS: Final = 8
-#: Seconds without a request after which a backup releases its snapshot file and its entries.
+#: Seconds for the caller to take a chunk. Then the backup releases its file and its entries.
 _IDLE_SECONDS: Final = 60.0
 _CHUNK_BYTES: Final = 1 << 20
 #: Maximum number of entries that are read together. Reading the log blocks the event loop.
@@ -71,31 +71,24 @@ _BATCH_ENTRIES: Final = 2048
 
 
 class _Transfer:
-    """The bytes of one backup on their way to the caller. At most one chunk waits."""
+    """Divides the bytes of one backup into chunks for the caller, and computes their hash."""
 
-    def __init__(self, backup_id: str, chunk_bytes: int, *, is_temporary: bool) -> None:
-        self.id = backup_id
-        self.is_temporary = is_temporary
-        self.chunks: asyncio.Queue[BackupChunk | RaftifyError] = asyncio.Queue()
+    def __init__(self, write: BackupWriter, chunk_bytes: int) -> None:
         self.hash = sha256()
         self.sent_bytes = 0
         #: The size of the whole backup. It is known only after the entries are sent, and 0 before.
         self.total_bytes = 0
+        self._write = write
         self._chunk_bytes = chunk_bytes
 
     async def write(self, data: bytes) -> None:
-        """Add `data` to the backup, and wait until requests have taken all its chunks."""
+        """Add `data` to the backup. Raise TimeoutError if the caller takes no chunk in time."""
         for start in range(0, len(data), self._chunk_bytes):
             part = data[start : start + self._chunk_bytes]
             self.hash.update(part)
             self.sent_bytes += len(part)
-            await self.send(BackupChunk(self.id, part, self.total_bytes))
-
-    async def send(self, item: BackupChunk | RaftifyError) -> None:
-        """Wait until a request has taken `item`. Raise TimeoutError after `_IDLE_SECONDS`."""
-        self.chunks.put_nowait(item)
-        async with asyncio.timeout(_IDLE_SECONDS):
-            await self.chunks.join()
+            async with asyncio.timeout(_IDLE_SECONDS):
+                await self._write(BackupChunk(part, self.total_bytes))
 
 
 class BackupSource:
@@ -114,32 +107,44 @@ class BackupSource:
         self._runner = runner
         self._snapshots = snapshots
         self._leader = leader
-        self._transfers: dict[str, _Transfer] = {}
+        self._running = 0
 
-    async def read(
-        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
-    ) -> BackupChunk:
-        """Return the next chunk of a backup. An empty id begins one; see `NodeApi.backup`."""
-        deadline = Deadline(timeout)
-        if not backup_id:
-            backup_id = await self._begin(deadline, stale=stale, is_temporary=is_temporary)
-        transfer = self._transfers.get(backup_id)
-        if transfer is None:
-            raise Rejected(
-                f"the node has restarted, or the backup paused for {_IDLE_SECONDS:g} s: repeat it"
-            )
+    async def send(
+        self,
+        write: BackupWriter,
+        *,
+        timeout: float,
+        stale: bool = False,
+        is_temporary: bool = False,
+    ) -> None:
+        """Pass the chunks of a new backup to `write`; see `NodeApi.backup`."""
+        context = self._context
+        header, snapshot = await self._begin(Deadline(timeout), stale=stale)
+        if self._running >= _MAX_BACKUPS:
+            raise Overloaded(f"this node sends {_MAX_BACKUPS} backups already: retry in a minute")
+        transfer = _Transfer(write, min(_CHUNK_BYTES, payload_limit(context.config) // 2))
+        # The entries are sent first, because they delay the compaction until then. The open file
+        # stays readable also after a newer snapshot has replaced it.
+        file = self._storage.open_snapshot(snapshot)
+        self._running += 1
         try:
-            async with asyncio.timeout_at(deadline.at):
-                item = await transfer.chunks.get()
+            await self._send_log(transfer, header)
+            await self._send_snapshot(transfer, header, snapshot, file)
         except TimeoutError:
-            raise timed_out("the node read no data", timeout) from None
-        transfer.chunks.task_done()
-        if isinstance(item, RaftifyError):
-            raise item
-        return item
+            context.logger.warning("cancelled a backup: its caller has stopped reading")
+            raise Rejected(f"the backup paused for {_IDLE_SECONDS:g} s: repeat it") from None
+        finally:
+            self._running -= 1
+            try:
+                await run_in_pool(None, file.close)  # slow for a large, deleted file
+            except Overloaded:
+                file.close()
+        if not is_temporary:
+            self._state.last_backup_time = context.wall_clock()
+        context.logger.info("sent a backup up to index %d", header.last_index)
 
-    async def _begin(self, deadline: Deadline, *, stale: bool, is_temporary: bool) -> str:
-        """Fix the content of a new backup, start the task that sends it, and return its id."""
+    async def _begin(self, deadline: Deadline, *, stale: bool) -> tuple[BackupHeader, Snapshot]:
+        """Fix the content of a new backup. Return its header and its snapshot."""
         context, state, storage = self._context, self._state, self._storage
         await state.check_started()
         if storage.latest_snapshot().is_empty():
@@ -152,8 +157,6 @@ class BackupSource:
                     f"the state of {state.label} differs from that of the other members. "
                     "Use another member, or --stale to save the data that it has"
                 )
-        if len(self._transfers) >= _MAX_BACKUPS:
-            raise Overloaded(f"this node sends {_MAX_BACKUPS} backups already: retry in a minute")
         snapshot = storage.latest_snapshot()
         descriptor = SnapshotDescriptor.decode(snapshot.data)
         last_index = storage.last_index() if stale else state.applied
@@ -168,12 +171,7 @@ class BackupSource:
             snapshot_term=snapshot.metadata.term,
             snapshot=replace(descriptor, membership=state.membership.redacted()),
         )
-        chunk_bytes = min(_CHUNK_BYTES, payload_limit(context.config) // 2)
-        transfer = _Transfer(context.new_stream_id(), chunk_bytes, is_temporary=is_temporary)
-        self._transfers[transfer.id] = transfer
-        sending = self._send(transfer, header, snapshot)
-        context.background.add(asyncio.create_task(sending), "send a backup")
-        return transfer.id
+        return header, snapshot
 
     def _has_identity(self) -> bool:
         """Return False shortly after `initialize`, until `Membership.random_uid` is set."""
@@ -209,34 +207,12 @@ class BackupSource:
                 f"({error}). Use another member, or --stale to save the data that it has"
             ) from error
 
-    async def _send(self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot) -> None:
-        """Produce all chunks of one backup. An error is passed to the caller's next request."""
-        try:
-            try:
-                # The entries are sent first, because they delay the compaction until then. The
-                # open file stays readable also after a newer snapshot has replaced it.
-                file = self._storage.open_snapshot(snapshot)
-                try:
-                    await self._send_log(transfer, header)
-                    await self._send_snapshot(transfer, header, snapshot, file)
-                finally:
-                    try:
-                        await run_in_pool(None, file.close)  # slow for a large, deleted file
-                    except Overloaded:
-                        file.close()
-            except RaftifyError as error:
-                await transfer.send(error)
-        except TimeoutError:
-            self._context.logger.warning("cancelled a backup: its caller has stopped reading")
-        finally:
-            del self._transfers[transfer.id]
-
     async def _send_log(self, transfer: _Transfer, header: BackupHeader) -> None:
         """Send the header and the entries. Record the last read index in `backup_positions`."""
         storage = self._storage
         positions = self._snapshots.backup_positions
         last, last_term = header.last_index, storage.term(header.last_index)
-        index = positions[transfer.id] = header.snapshot_index
+        index = positions[transfer] = header.snapshot_index
         try:
             await transfer.write(header.encode())
             while index < last:
@@ -248,11 +224,11 @@ class BackupSource:
                     continue
                 if storage.term(last) != last_term:  # a stale backup has uncommitted entries
                     raise Unavailable(f"a new leader has replaced entry {last}")
-                index = positions[transfer.id] = entries[-1].index
+                index = positions[transfer] = entries[-1].index
                 kept = [_for_backup(entry) for entry in entries]
                 await transfer.write(encode_backup_entries(kept))
         finally:
-            del positions[transfer.id]
+            del positions[transfer]
 
     async def _send_snapshot(
         self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot, file: BinaryIO
@@ -271,9 +247,6 @@ class BackupSource:
                 "takes a new one; repeat the backup"
             ) from error
         await transfer.write(transfer.hash.digest())
-        if not transfer.is_temporary:
-            self._state.last_backup_time = self._context.wall_clock()
-        self._context.logger.info("sent a backup up to index %d", header.last_index)
 
 
 def _for_backup(entry: Entry) -> Entry:

@@ -117,7 +117,7 @@ class SnapshotManager:
         self._logger = context.logger
         self._archiver = Archiver(context.config, context.storage, self._writer, context.logger)
         #: The last entry that each running backup has read. Compaction treats it like a follower.
-        self.backup_positions: dict[str, int] = {}
+        self.backup_positions: dict[object, int] = {}
         self._wake = asyncio.Event()
         #: A follower needs a snapshot that covers this index.
         self._required_index = 0

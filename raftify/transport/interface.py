@@ -46,6 +46,8 @@ from raftify.wire.records import BackupChunk, SnapshotSink, StreamPart
 from raftify.wire.report import NodeReport
 
 T = TypeVar("T")
+#: Receives the chunks of `NodeApi.backup`.
+BackupWriter = Callable[[BackupChunk], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,18 +245,24 @@ class NodeApi(Protocol):
         ...
 
     async def backup(
-        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
-    ) -> BackupChunk:
-        """Return the next part of a backup file of this node. After an error, begin a new backup.
+        self,
+        write: BackupWriter,
+        *,
+        timeout: float,
+        stale: bool = False,
+        is_temporary: bool = False,
+    ) -> None:
+        """Pass a backup file of this node to `write`, in chunks. After an error, begin again.
 
         Args:
-            backup_id: the id in the previous part; empty to begin a backup.
+            write: returns when it has taken the chunk. Its exception ends the backup.
+            timeout: seconds to wait for each chunk.
             stale: send this node's whole log, and do not ask the leader for later writes.
             is_temporary: the caller deletes the file, so it does not count for `last_backup_time`.
 
         Raises:
-            Rejected: the node may lack acknowledged writes, already sends too many backups, or does
-                not know `backup_id`.
+            Rejected: the node may lack acknowledged writes, or `write` took too long.
+            Overloaded: the node already sends too many backups.
             StorageError: the data is corrupted, or was replaced during the backup.
         """
         ...

@@ -566,26 +566,22 @@ class ReadStacksResponse(_message.Message):
     def __init__(self, text: _Optional[str] = ...) -> None: ...
 
 class BackupRequest(_message.Message):
-    __slots__ = ("backup_id", "stale", "timeout_ms", "is_temporary")
-    BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("stale", "timeout_ms", "is_temporary")
     STALE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     IS_TEMPORARY_FIELD_NUMBER: _ClassVar[int]
-    backup_id: str
     stale: bool
     timeout_ms: int
     is_temporary: bool
-    def __init__(self, backup_id: _Optional[str] = ..., stale: bool = ..., timeout_ms: _Optional[int] = ..., is_temporary: bool = ...) -> None: ...
+    def __init__(self, stale: bool = ..., timeout_ms: _Optional[int] = ..., is_temporary: bool = ...) -> None: ...
 
 class BackupResponse(_message.Message):
-    __slots__ = ("backup_id", "data", "total_bytes")
-    BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("data", "total_bytes")
     DATA_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
-    backup_id: str
     data: bytes
     total_bytes: int
-    def __init__(self, backup_id: _Optional[str] = ..., data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, data: _Optional[bytes] = ..., total_bytes: _Optional[int] = ...) -> None: ...
 
 class BackupHeader(_message.Message):
     __slots__ = ("cluster_id", "node_id", "term", "time", "is_stale", "last_index", "snapshot_index", "snapshot_term", "snapshot")

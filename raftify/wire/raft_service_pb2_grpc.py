@@ -134,7 +134,7 @@ class RaftServiceStub(object):
                 request_serializer=raftify_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
                 response_deserializer=raftify_dot_wire_dot_raft__service__pb2.CreateSnapshotResponse.FromString,
                 )
-        self.Backup = channel.unary_unary(
+        self.Backup = channel.stream_stream(
                 '/raftify.RaftService/Backup',
                 request_serializer=raftify_dot_wire_dot_raft__service__pb2.BackupRequest.SerializeToString,
                 response_deserializer=raftify_dot_wire_dot_raft__service__pb2.BackupResponse.FromString,
@@ -209,7 +209,7 @@ class RaftServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReadStream(self, request, context):
-        """The next message of a stream of the program's service, on any member.
+        """The next message of a stream of an add-on, on any member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -314,8 +314,9 @@ class RaftServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Backup(self, request, context):
-        """The next part of a backup file of this node.
+    def Backup(self, request_iterator, context):
+        """A backup file of this node, in parts. The caller sends its request, and then confirms each part
+        with an empty request. After the last confirmation, the node records the time of the backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -458,7 +459,7 @@ def add_RaftServiceServicer_to_server(servicer, server):
                     request_deserializer=raftify_dot_wire_dot_raft__service__pb2.Empty.FromString,
                     response_serializer=raftify_dot_wire_dot_raft__service__pb2.CreateSnapshotResponse.SerializeToString,
             ),
-            'Backup': grpc.unary_unary_rpc_method_handler(
+            'Backup': grpc.stream_stream_rpc_method_handler(
                     servicer.Backup,
                     request_deserializer=raftify_dot_wire_dot_raft__service__pb2.BackupRequest.FromString,
                     response_serializer=raftify_dot_wire_dot_raft__service__pb2.BackupResponse.SerializeToString,
@@ -892,7 +893,7 @@ class RaftService(object):
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 
     @staticmethod
-    def Backup(request,
+    def Backup(request_iterator,
             target,
             options=(),
             channel_credentials=None,
@@ -902,7 +903,7 @@ class RaftService(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Backup',
+        return grpc.experimental.stream_stream(request_iterator, target, '/raftify.RaftService/Backup',
             raftify_dot_wire_dot_raft__service__pb2.BackupRequest.SerializeToString,
             raftify_dot_wire_dot_raft__service__pb2.BackupResponse.FromString,
             options, channel_credentials,

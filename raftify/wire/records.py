@@ -91,7 +91,6 @@ class SnapshotDescriptor:
 class BackupChunk:
     """A part of a backup file. `total_bytes` is the size of the file, or 0 while it is unknown."""
 
-    backup_id: str
     data: bytes
     total_bytes: int
 

@@ -37,6 +37,7 @@ from raftify.peers import MAX_FEATURE_LEVEL
 from raftify.storage.history.backup_file import (
     read_backup,
 )
+from raftify.transport.interface import BackupWriter
 from raftify.wire.records import BackupChunk
 from tests.cli.log_directories import sample
 from tests.support.storage.lmdb_layout import flip_at
@@ -45,11 +46,11 @@ Capture = pytest.CaptureFixture[str]
 
 
 def whole(data: bytes) -> BackupChunk:
-    return BackupChunk("id", data, len(data))
+    return BackupChunk(data, len(data))
 
 
 GOOD = whole(sample())
-HALF = BackupChunk("id", sample()[:90], 0)
+HALF = BackupChunk(sample()[:90], 0)
 
 
 @pytest.fixture
@@ -59,7 +60,17 @@ def file(tmp_path: Path) -> Path:
 
 
 def backup(responses: Any, *arguments: object, address: str = "a:1") -> int:
-    node = AsyncMock(backup=AsyncMock(side_effect=responses))
+    """Run the command. `responses` has the chunks and errors of all its downloads."""
+    next_chunk = AsyncMock(side_effect=responses)
+
+    async def send(write: BackupWriter, **_options: object) -> None:
+        while True:
+            chunk = await next_chunk()
+            await write(chunk)
+            if chunk.total_bytes:
+                return
+
+    node = AsyncMock(backup=send)
     with patch("raftify.cli.backup.GrpcRemoteNode", return_value=node):
         return main(["backup", address, *map(str, arguments)])
 
@@ -94,7 +105,7 @@ def test_each_flipped_bit_and_truncation_is_detected(file: Path) -> None:
         ([HALF, PeerUnreachable("lost")], "a:1: lost"),
         ([HALF, Compacted("")] * 3, "snapshot_keep_bytes"),
         ([HALF, Unavailable("")] * 3, "a new leader has replaced entries of a:1"),
-        ([BackupChunk("id", HALF.data, 90)], "truncated"),
+        ([BackupChunk(HALF.data, 90)], "truncated"),
     ],
 )
 def test_a_failed_backup_changes_no_file(
@@ -138,7 +149,7 @@ def test_retention_keeps_the_backups_of_a_cluster_with_equal_members(tmp_path: P
 def test_a_refused_backup_ends_after_its_header(file: Path, capsys: Capture) -> None:
     """A member that has sent a whole backup records its time, which suppresses the alert."""
     recovered = sample("recovered", index=9)
-    chunks = iter([BackupChunk("id", recovered[:-1], 0), BackupChunk("id", recovered[-1:], 1)])
+    chunks = iter([BackupChunk(recovered[:-1], 0), BackupChunk(recovered[-1:], 1)])
     assert backup(chunks, file) == 2
     assert "from before a recovery" in capsys.readouterr().err
     assert next(chunks, None) is not None
@@ -432,7 +443,7 @@ def test_only_a_verified_backup_goes_to_standard_output(
     tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    assert backup([BackupChunk("id", HALF.data, 90)], "-") != 0
+    assert backup([BackupChunk(HALF.data, 90)], "-") != 0
     assert backup([GOOD], "-", "--keep=1") == 2
     assert capsysbinary.readouterr().out == b""
     monkeypatch.setenv("RAFTIFY_ADDRESS", "a:1")

@@ -18,6 +18,7 @@ from raftify.peers import Membership, Peers
 from raftify.storage.history.backup_file import find_header
 from raftify.storage.log_state import bootstrap_state
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.node.test_backups import download
 from tests.support.simulation import membership, simulated, tally
 
 
@@ -186,8 +187,7 @@ async def test_the_backups_of_a_cluster_that_is_created_again_have_another_id(
     cluster: SimulatedCluster, tmp_path: Path
 ) -> None:
     async def id_in_backup(node: SimulatedNode) -> str:
-        chunk = await node.call(lambda _: node.runtime.api.backup("", timeout=20))
-        (tmp_path / "backup").write_bytes(chunk.data)
+        (tmp_path / "backup").write_bytes(await download(node))
         header = find_header(tmp_path / "backup")
         assert header is not None
         return header.random_uid

@@ -15,13 +15,14 @@ from examples.sqlite_counters import Increment, SqliteCounters
 from raftify import Config, Raft, TlsConfig
 from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
-from raftify.errors import DeadlineExceeded, PeerRejected, SessionExpired
+from raftify.errors import ConfigError, DeadlineExceeded, PeerRejected, SessionExpired
 from raftify.peers import Peer
 from raftify.sessions import OPEN_ENTRY
 from raftify.storage import LogReader
 from raftify.transport.connection.authority import Authority
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
-from raftify.wire.records import encode_peers
+from raftify.wire.records import BackupChunk, encode_peers
+from tests.support.backups import read_all
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 
@@ -158,6 +159,24 @@ async def test_a_backup_during_a_joint_configuration(machines: Machines) -> None
     await until(lambda: len(last.metrics().membership.conf_state.voters) == 3)
 
 
+async def test_a_refused_backup_does_not_count_and_frees_its_place(machines: Machines) -> None:
+    """The whole backup would fit into the buffers of the connection."""
+    del machines.addresses[1:]
+    await machines.start_all("old")
+    remote = GrpcRemoteNode(machines.addresses[0], Config())
+    machines.stack.push_async_callback(remote.close)
+
+    async def refuse(_chunk: BackupChunk) -> None:
+        raise ConfigError("another cluster")
+
+    for _ in range(20):
+        with pytest.raises(ConfigError):
+            await remote.backup(refuse, timeout=30)
+    assert not (await remote.inspect(timeout=30)).last_backup_time
+    await read_all(remote)
+    assert (await remote.inspect(timeout=30)).last_backup_time
+
+
 async def test_snapshots_during_a_backup(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,14 +188,15 @@ async def test_snapshots_during_a_backup(
     await node.propose(INCREMENT)
     await node.make_snapshot()
     await node.propose_many([INCREMENT] * 49)
-    chunk = await remote.backup("", timeout=30)
-    data = chunk.data
-    while len(data) != chunk.total_bytes:
+    data = bytearray()
+
+    async def write(chunk: BackupChunk) -> None:
+        data.extend(chunk.data)
         if len(data) < 2000:
             await node.propose(INCREMENT)
             await node.make_snapshot()
-        chunk = await remote.backup(chunk.backup_id, timeout=30)
-        data += chunk.data
+
+    await remote.backup(write, timeout=30)
     machines.file.write_bytes(data)
 
     (snapshot,) = (machines.path / "old0" / "snapshots").iterdir()

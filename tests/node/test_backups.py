@@ -10,13 +10,12 @@ import pytest
 from raftify.errors import Overloaded, Rejected
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.records import BackupChunk
+from tests.support.backups import read_all
 from tests.support.simulation import follower, simulated, tally
 
 
-async def read(
-    node: SimulatedNode[Any], backup_id: str = "", *, stale: bool = False
-) -> BackupChunk:
-    return await node.call(lambda _: node.runtime.api.backup(backup_id, timeout=20, stale=stale))
+async def download(node: SimulatedNode[Any], *, stale: bool = False) -> bytes:
+    return await node.call(lambda _: read_all(node.runtime.api, stale=stale))
 
 
 @simulated()
@@ -26,22 +25,40 @@ async def test_a_lagging_follower_waits_for_all_writes(cluster: SimulatedCluster
     node.disk_latency = 0.5
     await leader.raft.propose(b"acknowledged")
     assert not tally(node).order
-    chunk = await read(node)
-    data = chunk.data
-    while not chunk.total_bytes:
-        chunk = await read(node, chunk.backup_id)
-        data += chunk.data
-    assert b"acknowledged" in data
+    assert b"acknowledged" in await download(node)
 
 
 @pytest.mark.slow
 @simulated(tick_interval=1)
 async def test_abandoned_backups_are_limited_and_end(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
-    chunks = [await read(leader) for _ in range(8)]
+    api = leader.runtime.api
+    started = asyncio.Semaphore(0)
+
+    async def never_return(_chunk: BackupChunk) -> None:
+        started.release()
+        await asyncio.Event().wait()
+
+    stalled = [
+        asyncio.ensure_future(leader.call(lambda _: api.backup(never_return, timeout=20)))
+        for _ in range(8)
+    ]
+    for _ in stalled:
+        await started.acquire()
     with pytest.raises(Overloaded):
-        await read(leader)
-    await asyncio.sleep(61)
-    with pytest.raises(Rejected, match="repeat it"):
-        await read(leader, chunks[0].backup_id)
-    await read(leader)
+        await download(leader)
+    async with asyncio.timeout(61):
+        errors = await asyncio.gather(*stalled, return_exceptions=True)
+    assert {type(error) for error in errors} == {Rejected}
+    assert not leader.runtime.report().last_backup_time
+    await download(leader)
+
+
+@simulated()
+async def test_a_backup_over_the_simulated_network(cluster: SimulatedCluster) -> None:
+    leader, node = await cluster.leader(), await follower(cluster)
+    await leader.raft.propose(b"acknowledged")
+    data = await node.call(
+        lambda _: read_all(node.runtime.context.transport.connect(leader.address))
+    )
+    assert b"acknowledged" in data

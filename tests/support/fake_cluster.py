@@ -27,8 +27,15 @@ from raftify.peers import (
     ReservedId,
 )
 from raftify.transport.grpc_transport import GrpcTransport
-from raftify.transport.interface import CallerRole, Handshake, Health, NodeApi, VerifiedCaller
-from raftify.wire.records import BackupChunk, SnapshotSink, StreamPart
+from raftify.transport.interface import (
+    BackupWriter,
+    CallerRole,
+    Handshake,
+    Health,
+    NodeApi,
+    VerifiedCaller,
+)
+from raftify.wire.records import SnapshotSink, StreamPart
 from raftify.wire.report import NodeReport
 from tests.support.reports import report
 
@@ -233,8 +240,13 @@ class FakeRemote:
         raise NotImplementedError
 
     async def backup(
-        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
-    ) -> BackupChunk:
+        self,
+        write: BackupWriter,
+        *,
+        timeout: float,
+        stale: bool = False,
+        is_temporary: bool = False,
+    ) -> None:
         raise NotImplementedError
 
     async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:

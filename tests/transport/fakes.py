@@ -34,6 +34,7 @@ from raftify.peers import (
 )
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import (
+    BackupWriter,
     CallerRole,
     Handshake,
     Health,
@@ -358,10 +359,16 @@ class FakeNode:
         return pause is None
 
     async def backup(
-        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
-    ) -> BackupChunk:
-        self._called("backup", backup_id, stale, timeout=timeout)
-        return BackupChunk("id", b"part", 9)
+        self,
+        write: BackupWriter,
+        *,
+        timeout: float,
+        stale: bool = False,
+        is_temporary: bool = False,
+    ) -> None:
+        self._called("backup", stale, timeout=timeout)
+        await write(BackupChunk(b"first", 0))
+        await write(BackupChunk(b"last", 9))
 
     async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
         self._called("state_digest", index, timeout=timeout)

@@ -189,7 +189,7 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
         ),
     },
     "SnapshotTurn": {"empty": (b"", "PermissionDenied")},
-    "Backup": {"empty": (b"", "OK")},
+    "Backup": {"empty": (b"", "MalformedMessage")},  # no part is confirmed
     "StateDigest": {
         "empty": (b"", "OK"),
         "no comparison": (pb.StateDigestRequest(index=1).SerializeToString(), "OK"),

@@ -41,7 +41,7 @@ from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.wire import codec
 from raftify.wire import eraftpb_pb2 as epb
 from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.records import BackupChunk
+from tests.support.backups import read_all
 from tests.support.ports import free_port
 from tests.support.reports import report
 from tests.transport.fakes import (
@@ -91,7 +91,7 @@ CALLS: dict[str, tuple[Call, bool]] = {
     "transfer_leader": (lambda n, t: n.transfer_leader(3, timeout=t), True),
     "make_snapshot": (lambda n, t: n.make_snapshot(timeout=t), True),
     "snapshot_turn": (lambda n, t: n.snapshot_turn(2, timeout=t), False),
-    "backup": (lambda n, t: n.backup("", timeout=t), False),
+    "backup": (lambda n, t: read_all(n, timeout=t), False),
     "state_digest": (lambda n, t: n.state_digest(7, timeout=t), False),
     "inspect": (lambda n, t: n.inspect(timeout=t), False),
     "send_message": (lambda n, t: n.send_message(message(1, 2, 3), timeout=t), True),
@@ -207,8 +207,8 @@ class TestArguments:
         assert one.node.calls == [("snapshot_turn", 2, None), ("snapshot_turn", 2, 0.25)]
 
     async def test_backup(self, one: Running, remote: RemoteNode) -> None:
-        assert await remote.backup("id", timeout=5, stale=True) == BackupChunk("id", b"part", 9)
-        assert one.node.calls == [("backup", "id", True)]
+        assert await read_all(remote, stale=True) == b"firstlast"
+        assert one.node.calls == [("backup", True)]
 
     async def test_state_digest(self, one: Running, remote: RemoteNode) -> None:
         assert await remote.state_digest(7, timeout=5) == b"digest"

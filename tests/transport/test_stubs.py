@@ -48,7 +48,7 @@ def test_the_table_of_unary_rpcs_matches_the_protos(method: MethodDescriptor) ->
 
 def test_no_other_rpcs() -> None:
     assert set(RaftStub.__annotations__) == set(STREAMING)
-    assert set(RPCS) == set(UNARY)
+    assert set(RPCS) == {*UNARY, "Backup"}
 
 
 @asynccontextmanager

@@ -36,7 +36,7 @@ from raftify.transport.interface import (
     VerifiedCaller,
 )
 from raftify.transport.outgoing.call_streams import QueryStream, request_fields
-from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.transport.outgoing.remote_node import GrpcRemoteNode, RpcClient
 from raftify.transport.protocol.authorization import authorize, caller_of, check_request
 from raftify.transport.protocol.handshake import caller_metadata, wants_forwarding
 from raftify.transport.protocol.rpcs import RPCS, A, Q, Rpc
@@ -52,6 +52,8 @@ _REQUEST = "Request"
 
 class SimulatedRemote(GrpcRemoteNode):
     """Implements `RemoteNode`: a connection from `source`, a node or a client, to a node."""
+
+    _receive_backup = RpcClient._receive_backup  # a single call instead of the stream of gRPC
 
     def __init__(
         self,

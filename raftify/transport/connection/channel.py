@@ -271,6 +271,7 @@ class RaftStub(Protocol):
     InstallSnapshot: StreamUnaryMultiCallable[pb.SnapshotChunk, pb.SnapshotReceipt | None]
     ProposeStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
     QueryStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
+    Backup: StreamStreamMultiCallable[pb.BackupRequest, pb.BackupResponse | None]
 
 
 def stub_of(channel: Channel) -> RaftStub:

@@ -11,9 +11,9 @@ For example, a call of Query passes these steps:
    fields, and only then decodes it. A request without payload may have 256 KiB.
 4. The handler runs.
 
-An error in a step ends the call with a typed error. The streams of proposals, queries and Raft
-messages get raw bytes from the interceptor, and decode them in their handlers. The methods of a
-`GrpcRouter` pass the interceptor unchanged, because the router checks their calls.
+An error in a step ends the call with a typed error. The streams of proposals, queries, backups and
+Raft messages get raw bytes from the interceptor, and decode them in their handlers. The methods of
+a `GrpcRouter` pass the interceptor unchanged, because the router checks their calls.
 
 Streams of peers do not use `CallLimits`. `PeerStreamLimiter` limits their number instead. A member
 may have four streams of messages and one of snapshots. A further stream replaces its oldest one, so

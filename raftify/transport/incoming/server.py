@@ -1,7 +1,7 @@
 """RaftServicer: the handlers of raft_service.proto. They check each caller and call the node.
 
 Any program that reaches the port can call, and a caller can lose its rights while its stream is
-open. This module connects the checks with the three kinds of calls:
+open. This module connects the checks with the four kinds of calls:
 
 - Streams of peers (Messages, InstallSnapshot). The node checks the handshake in the metadata,
   counts the stream, and confirms with initial metadata. Then batches go to `PeerApi.receive`,
@@ -10,6 +10,7 @@ open. This module connects the checks with the three kinds of calls:
   roles of Propose or Query, and the stream counts for `CallLimits`. A `ProposeSession` or a
   `QuerySession` serves it. If the caller is a node or has a member certificate, its role is checked
   again for each batch.
+- Backup, a stream on which the caller confirms each chunk. Its role is checked for each chunk.
 - Unary calls. `protocol/rpcs.py` has their handlers and roles. The method `admission` checks the
   caller before the request is read, and `_serve_unary` checks it again afterwards.
 
@@ -50,11 +51,17 @@ from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message
-from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
+from raftify.errors import MalformedMessage, NodeStopped, PermissionDenied, RaftifyError
 from raftify.transport.connection.channel import max_reassembled_bytes
 from raftify.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.transport.connection.trust import identify
-from raftify.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
+from raftify.transport.incoming.admission import (
+    INSTALL_SNAPSHOT,
+    MESSAGES,
+    PeerStreamLimiter,
+    decode_request,
+    read_single,
+)
 from raftify.transport.incoming.health_service import health_methods
 from raftify.transport.incoming.limits import CallKind, CallLimits
 from raftify.transport.incoming.propose_server import ProposeSession
@@ -84,10 +91,21 @@ from raftify.transport.protocol.handshake import (
     read_handshake,
     wants_forwarding,
 )
-from raftify.transport.protocol.rpcs import PROPOSE, QUERY, READ_STREAM, RPCS, A, Q, Rpc
+from raftify.transport.protocol.rpcs import (
+    BACKUP,
+    PROPOSE,
+    QUERY,
+    READ_STREAM,
+    RPCS,
+    A,
+    Q,
+    Rpc,
+    with_margin,
+)
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import Reassembler, unpack_batch
 from raftify.wire.raft_service_pb2_grpc import RaftServiceServicer
+from raftify.wire.records import BackupChunk
 
 #: Batches larger than this are decoded on a thread, because many small entries would block the
 #: event loop for too long.
@@ -120,7 +138,8 @@ class RaftServicer(RaftServiceServicer):
         self._logger = logger
         self._streams = streams
         for rpc in RPCS.values():
-            setattr(self, rpc.name, partial(self._serve_unary, rpc))
+            if rpc is not BACKUP:
+                setattr(self, rpc.name, partial(self._serve_unary, rpc))
         self._snapshots = SnapshotReceiver(service, config, logger)
         self._limiter = PeerStreamLimiter()
         self._rechecker = CallRechecker(self._recheck)
@@ -131,7 +150,7 @@ class RaftServicer(RaftServiceServicer):
         # loop for the interpreter.
         self._non_member_lock = asyncio.Lock()
         self._sessions: set[ProposeSession] = set()
-        #: The tasks of the streams of peers, and those of all other RPCs; see `close`.
+        #: The tasks of backups and of the streams of peers, and those of other RPCs; see `close`.
         self._peer_calls: set[asyncio.Task[object]] = set()
         self._other_calls: set[asyncio.Task[object]] = set()
         self._closing = False
@@ -175,7 +194,7 @@ class RaftServicer(RaftServiceServicer):
         return self._authorize(PROPOSE, context)
 
     async def close(self, *, grace: float) -> None:
-        """End the calls of peers immediately, and other calls after at most `grace` seconds."""
+        """End backups and the calls of peers at once, and other calls within `grace` seconds."""
         self._closing = True
         deadline = Deadline(grace)
         for task in self._peer_calls:
@@ -368,6 +387,28 @@ class RaftServicer(RaftServiceServicer):
                     self._sessions.discard(session)
 
         await self._run_call(f"{rpc.name}Stream", context, self._other_calls, serve)
+
+    async def Backup(self, _requests: object, context: RpcContext) -> None:
+        async def write(chunk: BackupChunk) -> None:
+            self._authorize(BACKUP, context)  # the caller may have lost its rights
+            response = pb.BackupResponse(data=chunk.data, total_bytes=chunk.total_bytes)
+            await context.write(response.SerializeToString())
+            # A small backup fits into the buffers of the connection. Without a confirmation, it
+            # would count for `last_backup_time` also if the caller refuses it after its header.
+            if not isinstance(await context.read(), bytes):
+                raise MalformedMessage("the caller did not confirm a part of the backup")
+
+        async def serve() -> None:
+            await self.admission(BACKUP.name, context)
+            await self.send_accepted(context)
+            data = await read_single(context.read)
+            request = decode_request(pb.BackupRequest.FromString, BACKUP.name, data)
+            timeout = with_margin(request.timeout_ms / 1000) or self._config.proposal_timeout
+            await self._service.api.backup(
+                write, timeout=timeout, stale=request.stale, is_temporary=request.is_temporary
+            )
+
+        await self._run_call(BACKUP.name, context, self._peer_calls, serve)
 
     async def _serve_unary(self, rpc: Rpc[Q, A], request: Q, context: RpcContext) -> A:
         async def serve() -> A:

@@ -10,7 +10,8 @@ local one. Two classes share this work:
   call.
 
 Frequent calls travel on the streams of `call_streams`: proposals, requests for an `Extension`,
-queries, and the read index if the caller is a node. All other methods are unary calls.
+queries, and the read index if the caller is a node. Each backup has a separate stream. All other
+methods are unary calls.
 
 Example: `change_config` sends a `ChangeConfigRequest`. If no connection can be made, it raises
 `PeerUnreachable`, or `CertificateRejected` for a failure of TLS. The caller then knows that nothing
@@ -32,6 +33,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import grpc
@@ -48,6 +50,8 @@ from raftify.errors import (
     PeerUnreachable,
     RaftifyError,
 )
+from raftify.errors.timeouts import timed_out
+from raftify.grpc_fixes.cancellation import receive
 from raftify.grpc_fixes.grpc_forks import check_process
 from raftify.peers import (
     ClusterJoinTicket,
@@ -59,8 +63,14 @@ from raftify.peers import (
     ReservedId,
 )
 from raftify.transport.connection.channel import Dialer, call_timeout
-from raftify.transport.connection.rpc_errors import error_of_call, is_being_cancelled
-from raftify.transport.interface import Handshake
+from raftify.transport.connection.rpc_errors import (
+    StreamEnded,
+    error_of_call,
+    final_status,
+    is_being_cancelled,
+)
+from raftify.transport.connection.rpc_errors import write as write_message
+from raftify.transport.interface import BackupWriter, Handshake
 from raftify.transport.outgoing.call_streams import (
     CANCEL_SECONDS,
     ProposalStream,
@@ -68,7 +78,7 @@ from raftify.transport.outgoing.call_streams import (
     request_fields,
 )
 from raftify.transport.protocol import rpcs
-from raftify.transport.protocol.handshake import caller_metadata
+from raftify.transport.protocol.handshake import caller_metadata, is_accepted
 from raftify.transport.protocol.rpcs import A, Q, Rpc
 from raftify.wire import codec
 from raftify.wire import eraftpb_pb2 as epb
@@ -89,6 +99,11 @@ _MAX_ANSWER_BYTES: Final = 2 << 20
 _MAX_ANSWER_NODES: Final = 2048
 
 
+def _milliseconds(timeout: float) -> int:
+    # At least 1, because 0 would select the node's default. The field has 32 bits.
+    return max(1, min(int(timeout * 1000), 0xFFFFFFFF))
+
+
 class RpcClient(ABC):
     """Implements `NodeApi` for a remote node. Subclasses provide the rest of `RemoteNode`."""
 
@@ -106,8 +121,7 @@ class RpcClient(ABC):
     async def _call(self, rpc: Rpc[Q, A], request: Q, *, timeout: float) -> A:
         """Like `_send`, but also write `timeout` into the request, if it has a field for it."""
         if hasattr(request, "timeout_ms"):
-            # At least 1, because 0 would select the node's default. The field has 32 bits.
-            request.timeout_ms = max(1, min(int(timeout * 1000), 0xFFFFFFFF))
+            request.timeout_ms = _milliseconds(timeout)
         return await self._send(rpc, request, timeout)
 
     def query(
@@ -230,11 +244,23 @@ class RpcClient(ABC):
         return (await self._call(rpcs.SNAPSHOT_TURN, request, timeout=timeout)).is_granted
 
     async def backup(
-        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
-    ) -> BackupChunk:
-        request = pb.BackupRequest(backup_id=backup_id, stale=stale, is_temporary=is_temporary)
-        response = await self._call(rpcs.BACKUP, request, timeout=timeout)
-        return BackupChunk(response.backup_id, response.data, response.total_bytes)
+        self,
+        write: BackupWriter,
+        *,
+        timeout: float,
+        stale: bool = False,
+        is_temporary: bool = False,
+    ) -> None:
+        request = pb.BackupRequest(stale=stale, is_temporary=is_temporary)
+        request.timeout_ms = _milliseconds(timeout)
+        await self._receive_backup(request, write, timeout)
+
+    async def _receive_backup(
+        self, request: pb.BackupRequest, write: BackupWriter, timeout: float
+    ) -> None:
+        """Receive the file as one chunk. That is sufficient for the networks of tests."""
+        response = await self._send(rpcs.BACKUP, request, timeout)
+        await write(BackupChunk(response.data, response.total_bytes))
 
     async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
         request = pb.StateDigestRequest(index=index, is_position=is_position)
@@ -373,6 +399,44 @@ class GrpcRemoteNode(RpcClient):
         if len(result) != 8:
             raise MalformedMessage(f"the read index of {self.address} cannot be read")
         return int.from_bytes(result)
+
+    async def _receive_backup(
+        self, request: pb.BackupRequest, write: BackupWriter, timeout: float
+    ) -> None:
+        self._enter_loop()
+        stub = await self._dialer.stub(timeout=timeout)
+        call = stub.Backup(metadata=self._metadata)
+        try:
+            while chunk := await self._next_chunk(call, request, timeout):
+                await write(chunk)
+                request = pb.BackupRequest()  # confirms the chunk
+        finally:
+            call.cancel()
+
+    async def _next_chunk(
+        self,
+        call: grpc.aio.StreamStreamCall[pb.BackupRequest, pb.BackupResponse | None],
+        request: pb.BackupRequest,
+        timeout: float,
+    ) -> BackupChunk | None:
+        """Send `request`, and return the next chunk of the backup. Return None at its end."""
+        try:
+            async with asyncio.timeout(timeout):
+                # A write to a refused stream could hide the status with the reason.
+                if is_accepted(await call.initial_metadata()):
+                    with suppress(StreamEnded, grpc.aio.AioRpcError):
+                        await write_message(call, request)
+                        response = await receive(call.read())
+                        if isinstance(response, pb.BackupResponse):
+                            return BackupChunk(response.data, response.total_bytes)
+                        if response is None:  # gRPC could not decode it
+                            raise MalformedMessage(f"the backup of {self.address} cannot be read")
+                error = await final_status(call)
+        except TimeoutError:
+            raise timed_out(f"{self.address} sent no part of the backup", timeout) from None
+        if error is not None:
+            raise error_of_call(error, self.address, is_mutation=False)
+        return None
 
     async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
         self._enter_loop()

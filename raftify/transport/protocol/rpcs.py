@@ -27,7 +27,8 @@ which the server passes no `LeaderApi`, such as a call of another member.
 The streaming RPCs are in separate modules. Messages and InstallSnapshot are for nodes of the
 cluster. ProposeStream has the roles of Propose, and also carries the requests for an `Extension`.
 QueryStream has the roles of Query, and also carries the ReadIndex of members. The unary Propose and
-Query serve generated stubs in other languages, and the simulation.
+Query serve generated stubs in other languages, and the simulation. `RaftServicer.Backup` is a
+stream with the roles of `BACKUP`.
 """
 
 # ruff: noqa: N802 - the decorator `_rpc` turns each handler into a constant
@@ -38,7 +39,7 @@ import json
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar, get_type_hints
 
@@ -54,6 +55,7 @@ from raftify.transport.protocol.handshake import validate_unary_message
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.records import (
+    BackupChunk,
     initial_peers_from_wire,
     membership_to_wire,
     peer_from_wire,
@@ -172,7 +174,7 @@ _READ: Final = (*_WRITE, CallerRole.READ_ONLY)
 _ALL: Final = tuple(CallerRole)
 
 _rpcs: Final[dict[str, Rpc[Any, Any]]] = {}
-#: All unary RPCs, by their name in raft_service.proto.
+#: All unary RPCs and Backup, by their name in raft_service.proto.
 RPCS: Final[Mapping[str, Rpc[Any, Any]]] = MappingProxyType(_rpcs)
 
 
@@ -350,10 +352,16 @@ async def CREATE_SNAPSHOT(
 
 @_rpc("Backup", "proposal_timeout", _ADMIN, is_mutation=False)
 async def BACKUP(node: NodeApi, request: pb.BackupRequest, timeout: float) -> pb.BackupResponse:
-    chunk = await node.backup(
-        request.backup_id, timeout=timeout, stale=request.stale, is_temporary=request.is_temporary
+    """Return the whole file, for the networks of tests. With gRPC, Backup is a stream."""
+    data = bytearray()
+
+    async def collect(chunk: BackupChunk) -> None:
+        data.extend(chunk.data)
+
+    await node.backup(
+        collect, timeout=timeout, stale=request.stale, is_temporary=request.is_temporary
     )
-    return pb.BackupResponse(**asdict(chunk))
+    return pb.BackupResponse(data=bytes(data), total_bytes=len(data))
 
 
 @_rpc("SnapshotTurn", "request_timeout", _MEMBER, is_mutation=False)

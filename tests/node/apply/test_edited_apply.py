@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable
 from functools import partial
 
 import pytest
@@ -18,7 +17,7 @@ from raftify.errors import (
 )
 from raftify.node.apply.applier import agreed_state
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.wire.records import BackupChunk
+from tests.node.test_backups import download
 from tests.support.machines import CheckedOrders, edited
 from tests.support.simulation import follower, simulated, start_with
 
@@ -209,14 +208,6 @@ async def test_a_backup_keeps_the_agreed_digests(cluster: SimulatedCluster) -> N
     node = await cluster.leader()
     storage = node.runtime.storage
     (entry,) = filter(agreed_state, storage.entries(2, storage.last_index() + 1))
-    data, backup_id, total = b"", "", -1
-    while len(data) != total:
-        assert not node.runtime.report().last_backup_time
-        chunk = await node.call(partial(read_backup, node, backup_id))
-        data, backup_id, total = data + chunk.data, chunk.backup_id, chunk.total_bytes or -1
-    assert entry.context in data
+    assert not node.runtime.report().last_backup_time
+    assert entry.context in await download(node)
     assert node.runtime.report().last_backup_time
-
-
-def read_backup(node: SimulatedNode, backup_id: str, _raft: object) -> Awaitable[BackupChunk]:
-    return node.runtime.api.backup(backup_id, timeout=5)

@@ -162,14 +162,13 @@ def test_full_fault_run_is_the_same_in_another_process() -> None:
     assert len(digests) == 1
 
 
-def test_the_id_of_a_backup_depends_only_on_the_seed() -> None:
+def test_the_id_of_a_stream_depends_only_on_the_seed() -> None:
     ids: list[str] = []
 
     async def scenario(cluster: SimulatedCluster[Constant]) -> None:
         await cluster.start(1)
         node = await cluster.leader()
-        chunk = await node.call(lambda _: node.runtime.api.backup("", timeout=10))
-        ids.append(chunk.backup_id)
+        ids.append(node.runtime._new_stream_id())
 
     for _ in range(2):
         simulate(scenario, machine=Constant, seed=1)

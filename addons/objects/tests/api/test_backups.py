@@ -13,22 +13,18 @@ import pytest
 from addons.objects.tests.support.states import Bank, Members, all_records, replicated
 from raftify.cli.main import main
 from raftify.errors import Rejected
-from raftify.testing.simulation import SimulatedNode
-from raftify.wire.records import BackupChunk
-from tests.node.test_backups import read
+from tests.node.test_backups import download
 
 Capture = pytest.CaptureFixture[str]
 
 
 @pytest.fixture
 def restored(tmp_path: Path, capsys: Capture) -> Any:
-    """A function that completes a backup, restores it, and returns the names of the accounts."""
+    """A function that restores a backup, and returns the names of the accounts."""
 
-    async def run(node: SimulatedNode[Any], chunk: BackupChunk) -> Any:
-        data, file, directory = chunk.data, tmp_path / "backup", str(tmp_path / "data")
-        while len(data) != chunk.total_bytes:
-            chunk = await read(node, chunk.backup_id)
-            data += chunk.data
+    def run(data: bytes) -> Any:
+        file = tmp_path / "backup"
+        directory = str(tmp_path / "data")
         file.write_bytes(data)
         # The addresses and the time in the backup are simulated.
         with patch("raftify.cli.backup.prepare_restore", return_value=0):
@@ -49,7 +45,7 @@ async def test_a_lagging_follower_waits_for_all_writes(members: Members, restore
     await members.call(leader, Bank.deposit, "a")
     term = leader.runtime.state.term
     assert all_records(follower.machine) != all_records(leader.machine)
-    assert await restored(follower, await read(follower)) == ["a"]
+    assert restored(await download(follower)) == ["a"]
     assert (leader.runtime.state.term, follower.runtime.storage.first_index()) == (term, 2)
 
 
@@ -61,5 +57,5 @@ async def test_an_isolated_member_needs_stale(members: Members, restored: Any, r
     await members.call(node, Bank.deposit, "a")
     members.cluster.network.isolate(node.name)
     with pytest.raises(Rejected, match="--stale"):
-        await read(node)
-    assert await restored(node, await read(node, stale=True)) == ["a"]
+        await download(node)
+    assert restored(await download(node, stale=True)) == ["a"]

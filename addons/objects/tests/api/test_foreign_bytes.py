@@ -26,6 +26,7 @@ from raftify_objects.host.service import Service, split_request
 from raftify_objects.state.definition import definition_of
 from raftify_objects.store import records
 from raftify_objects.store.replica import Replica
+from tests.node.test_backups import download
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import simulated
@@ -164,7 +165,7 @@ async def test_the_responses_to_a_client_are_data(
 
 def forged_backup(snapshot: bytes) -> bytes:
     """Return a backup with valid checksums."""
-    chunks = []
+    files = []
 
     class Forger(Journal):
         def snapshot(self) -> bytes:
@@ -174,14 +175,11 @@ def forged_backup(snapshot: bytes) -> bytes:
         await cluster.start(1)
         node = await cluster.leader()
         await node.call(lambda raft: raft.make_snapshot())
-        chunks.append(await node.call(lambda _: node.runtime.api.backup("", timeout=20)))
-        while sum(len(chunk.data) for chunk in chunks) != chunks[-1].total_bytes:
-            backup_id = chunks[0].backup_id
-            chunks.append(await node.call(lambda _: node.runtime.api.backup(backup_id, timeout=20)))  # noqa: B023
+        files.append(await download(node))
         await node.stop()
 
     simulate(scenario, machine=Forger)
-    return b"".join(chunk.data for chunk in chunks)
+    return files[0]
 
 
 @pytest.mark.real

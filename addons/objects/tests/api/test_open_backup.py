@@ -18,7 +18,7 @@ import pytest
 from addons.objects.tests.support.states import Bank, Members, replicated
 from raftify import ConfigError, QueryFailed
 from raftify.errors import StorageCorrupted, StorageError
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
+from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify_objects import (
     Index,
     Migration,
@@ -32,6 +32,7 @@ from raftify_objects import (
     open_backup,
     query,
 )
+from tests.node.test_backups import download
 from tests.support.machines import Tally
 
 ORDERS = 2000
@@ -76,17 +77,6 @@ class DoubleCalls(Migration, version=2):
 
     def finish(self) -> None:
         self.calls *= 2
-
-
-async def download(node: SimulatedNode[Any]) -> bytes:
-    data = b""
-    backup_id = ""
-    while True:
-        chunk = await node.call(lambda _: node.runtime.api.backup(backup_id, timeout=20))  # noqa: B023
-        data += chunk.data
-        backup_id = chunk.backup_id
-        if len(data) == chunk.total_bytes:
-            return data
 
 
 @pytest.fixture(scope="module")

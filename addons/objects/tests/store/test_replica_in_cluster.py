@@ -30,6 +30,7 @@ from raftify_objects.problems import ObjectsProblem
 from raftify_objects.store.lmdb.file import LmdbRecords
 from raftify_objects.store.records import HEAD, Changes
 from raftify_objects.store.replica import Replica
+from tests.node.test_backups import download
 from tests.support.local_cluster import LocalCluster
 from tests.support.simulation import simulated, until
 from tests.support.storage.lmdb_layout import Layout
@@ -472,7 +473,7 @@ async def test_a_member_with_another_digest_remembers_it_and_sends_no_backup(
     leader.runtime._runner.snapshot = lambda *_: asyncio.sleep(0)  # type: ignore[method-assign]
     await cluster.until(lambda: "differs from the majority" in problems(node.raft))
     with pytest.raises(Rejected, match="differs"):
-        await node.call(lambda _: node.runtime.api.backup("", timeout=5))
+        await download(node)
     if crashes:
         node.crash()
         node.machine.close(None)
