@@ -24,7 +24,7 @@ from typing import Final, Self
 from raftify.config import load
 from raftify.config.secret import Secrets, SecretTls, choose_secrets, parse_secrets
 from raftify.config.tls import TlsConfig
-from raftify.core.config import RaftConfig
+from raftify.core.config import RaftConfig, ReadOnlyOption
 from raftify.errors import ConfigError
 from raftify.errors.arguments import user_path
 from raftify.peers import Peer, Peers
@@ -81,8 +81,8 @@ class Config:
     Relative paths refer to the working directory at the time when they are set.
 
     Attributes:
-        raft_config: options of the Raft algorithm, such as `election_tick`, `pre_vote` and
-            `read_only_option`. Options that only a direct user of `RawNode` can use are rejected.
+        raft_config: options of the Raft algorithm, such as `election_tick`. Options that only a
+            direct user of `RawNode` can use are rejected, for example lease-based reads.
         cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
             each other. Set it if several clusters run in one network. A client rejects the nodes of
             another cluster, unless it has the default name.
@@ -429,6 +429,11 @@ class Config:
             for name, reason in _ONLY_FOR_CORE.items()
             if getattr(settings, name)
         ]
+        if settings.read_only_option is ReadOnlyOption.LEASE_BASED:
+            problems.append(
+                "raft_config: a node refuses read_only_option LEASE_BASED, so remove it: a leader "
+                "that is cut off or paused would return old data, even with perfect clocks"
+            )
         try:
             # `Raft.bootstrap` sets the id and the applied index later.
             replace(settings, id=1, applied=0).validate()

@@ -20,7 +20,8 @@ class ReadOnlyOption(IntEnum):
     #: Rely on the leader lease: a quorum has responded within the election timeout. This saves the
     #: heartbeats, but reads can return stale data if the process is paused, clocks drift or the
     #: leader is partitioned for longer than an election timeout, because the leader detects a lost
-    #: quorum only at the end of the next election timeout.
+    #: quorum only at the end of the next election timeout. So a node refuses this option, and
+    #: only a direct user of `RawNode` can choose it.
     LEASE_BASED = 1
 
 

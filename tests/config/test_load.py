@@ -20,7 +20,7 @@ log_dir = "/var/lib/orders"
 election_tick = 20
 heartbeat_tick = 2
 pre_vote = false
-read_only_option = "lease_based"
+read_only_option = "safe"
 
 [[initial_peers]]
 node_id = 1
@@ -56,7 +56,7 @@ def test_file(tmp_path: Path) -> None:
             election_tick=20,
             heartbeat_tick=2,
             pre_vote=False,
-            read_only_option=ReadOnlyOption.LEASE_BASED,
+            read_only_option=ReadOnlyOption.SAFE,
         ),
         initial_peers=Peers(
             [
@@ -150,6 +150,7 @@ def test_all_problems_are_reported_together(tmp_path: Path) -> None:
         ("lmdb_map_size = true", "lmdb_map_size must be a whole number, not True"),
         ("tick_interval = [1]", "tick_interval must be a number"),
         ("[raft_config]\nelection_tick = 1", "election_tick must be greater than heartbeat_tick"),
+        ('[raft_config]\nread_only_option = "lease_based"', "read_only_option"),
         ("[raft_config]\nmax_apply_unpersisted_log_limit = 9", "no effect.*transfers its leader"),
         ("[raft_config]\ndisable_proposal_forwarding = true", "forwarding has no effect"),
         ("[raft_config]\napplied = 5", "applied has no effect"),

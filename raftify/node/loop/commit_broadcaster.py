@@ -15,9 +15,8 @@ applied the entry. When the leader returns such a result, it calls `broadcast_co
 call sends the commit index at once, and turns the messages of the core on. Later calls send
 nothing, and only keep these messages on. They are turned off after a second without a call.
 
-By default, linearizable reads on a follower are not delayed, because the heartbeats that confirm
-the leader carry the commit index, too. `ReadOnlyOption.LEASE_BASED` sends no such heartbeats, so a
-read can then wait for the 10 ms. The leader itself commits and applies entries without any delay.
+Linearizable reads on a follower are not delayed, because the heartbeats that confirm the leader
+carry the commit index, too. The leader itself commits and applies entries without any delay.
 """
 
 from __future__ import annotations

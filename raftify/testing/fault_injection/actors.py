@@ -28,7 +28,7 @@ from raftify.testing.fault_injection.context import (
 from raftify.testing.history.history import History, Operation, Outcome
 from raftify.testing.history.linearizability import Verdict, check
 from raftify.testing.history.models import KeyValue
-from raftify.testing.history.recorder import Call, Recorder
+from raftify.testing.history.recorder import Call
 from raftify.testing.history.session_checks import (
     applied_once,
     assert_no_anomalies,
@@ -226,13 +226,9 @@ class WorkloadClient(Actor):
                 return workload.decode(operation, await raft.query(query, timeout=timeout))
             return await raft.read(lambda state: workload.read(state, operation), timeout=timeout)
 
-        call = self._read_recorder().call(self.name, operation)
+        call = self.context.recorder.call(self.name, operation)
         await self._call_node(node, call, timeout, read, timeout + GRACE)
         return call
-
-    def _read_recorder(self) -> Recorder:
-        context = self.context
-        return context.stale_reads if context.config.reads_may_be_stale else context.recorder
 
     def _read_locally(self, node: SimulatedNode, operation: Any) -> None:
         """Read the state of `node`, which may be old."""
@@ -280,7 +276,7 @@ class WorkloadClient(Actor):
         operation = workload.draw_read(self.random)
         query = None if operation is None else workload.encode_query(operation)
         if query is not None:
-            call = self._read_recorder().call(self.name, operation)
+            call = self.context.recorder.call(self.name, operation)
             await self._call_client(call, lambda client: client.query(query))
 
     async def _call_client(

@@ -11,7 +11,7 @@ from random import Random
 from typing import Any, TypeVar
 
 from raftify.config import Config
-from raftify.core.config import RaftConfig, ReadOnlyOption
+from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError, RaftifyError
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.workload import Workload
@@ -38,9 +38,7 @@ class RunConfig:
         fault_interval: average number of seconds between two faults.
         change_interval: average number of seconds between two membership changes, for actors that
             change the membership.
-        lease_reads: True if leaders answer reads by lease (`ReadOnlyOption.LEASE_BASED`).
-        lease_safe: True if a run with `lease_reads` has no fault that can invalidate a lease. Its
-            reads must be linearizable. Otherwise reads may return old values.
+        core_has_lease: True if a run of the core alone uses lease-based reads. Nodes refuse them.
         mixed_configs: True if a node gets different settings at each restart.
         archive_logs: True if the nodes archive compacted entries.
         max_proposal_bytes: the proposal size that some nodes use as their limit.
@@ -53,16 +51,10 @@ class RunConfig:
     operations_per_second: float
     fault_interval: float
     change_interval: float
-    lease_reads: bool
-    lease_safe: bool
+    core_has_lease: bool
     mixed_configs: bool
     archive_logs: bool
     max_proposal_bytes: int
-
-    @property
-    def reads_may_be_stale(self) -> bool:
-        """True if `read_index` and `query` may return old values."""
-        return self.lease_reads and not self.lease_safe
 
 
 def draw_run_config(
@@ -71,11 +63,8 @@ def draw_run_config(
     size: int | None = None,
     seconds: float | None = None,
     max_proposal_bytes: int = 4 * MIB,
-    lease_reads: bool = False,
 ) -> RunConfig:
     """Return the configuration for `seed`. `size` and `seconds` replace the random values.
-
-    `lease_reads` permits runs with lease-based reads.
 
     Raises:
         ConfigError: `size` or `seconds` is out of range.
@@ -98,8 +87,7 @@ def draw_run_config(
         operations_per_second=random.choice([2.0, 5.0, 10.0]),
         fault_interval=random.choice([0.5, 1.0, 3.0]),
         change_interval=random.choice([1.5, 4.0, 10.0, 30.0]),
-        lease_reads=random.random() < 0.15 and lease_reads,
-        lease_safe=Random(f"{seed}/steady").random() < 0.6,
+        core_has_lease=random.random() < 0.15,
         mixed_configs=random.random() < 0.4,
         archive_logs=Random(f"{seed}/archived").random() < 0.3,
         max_proposal_bytes=max_proposal_bytes,
@@ -121,8 +109,7 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         (0, 0), (0, 0), (0, 3 * election_tick), (election_tick + 3, 0),
     ])  # fmt: skip
     max_size_per_msg = pick([0, 300, 4096, MIB])
-    check_quorum = run_config.lease_reads or random.random() < 0.8
-    read_only_option = ReadOnlyOption.LEASE_BASED if run_config.lease_reads else ReadOnlyOption.SAFE
+    check_quorum = random.random() < 0.8
     raft = RaftConfig(
         election_tick=election_tick,
         heartbeat_tick=heartbeat_tick,
@@ -130,7 +117,6 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         max_election_tick=max_election_tick,
         pre_vote=random.random() < 0.8,
         check_quorum=check_quorum,
-        read_only_option=read_only_option,
         max_size_per_msg=max_size_per_msg,
         max_inflight_msgs=pick([1, 2, 8, 256]),
         max_uncommitted_size=max(max_size_per_msg, pick([1000, 64 * MIB])),

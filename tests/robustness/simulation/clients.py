@@ -101,7 +101,7 @@ class ConcurrentReader(WorkloadClient):
             return
         await asyncio.sleep(random.choice([0, 0, 0.0005]))
         stale = random.random() < 0.4
-        recorder = context.stale_reads if stale else self._read_recorder()
+        recorder = context.stale_reads if stale else context.recorder
         # A recorded client has one operation at a time, so each query needs its own.
         call = recorder.call(f"{self.name} {context.next_number()}", operation)
         try:

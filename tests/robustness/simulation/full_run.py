@@ -1,7 +1,7 @@
 """The fault run of this project: the default run, and all checks of raftify's own API.
 
-It adds requests, sessions, membership changes, lost disks, compound faults, lease reads and all
-ways to bootstrap a cluster. `make sim` executes it.
+It adds requests, sessions, membership changes, lost disks, compound faults and all ways to
+bootstrap a cluster. `make sim` executes it.
 """
 
 from __future__ import annotations
@@ -13,13 +13,6 @@ from raftify.testing.fault_injection import ALL_FAULTS as DEFAULT_FAULTS
 from raftify.testing.fault_injection import RunReport, Workload
 from raftify.testing.fault_injection.actors import FinalChecks, Supervisor, workload_clients
 from raftify.testing.fault_injection.context import Actor, Fault, RunContext, draw_run_config
-from raftify.testing.fault_injection.faults import (
-    DISK_FAULTS,
-    PROCESS_FAULTS,
-    clock_skew,
-    pause,
-    starvation,
-)
 from raftify.testing.fault_injection.kv_store import KeyValueWorkload
 from raftify.testing.fault_injection.runner import run
 from raftify.testing.simulation.observer import Observer
@@ -36,30 +29,17 @@ from tests.robustness.simulation.compound_faults import (
     COMPOUND_FAULTS,
     CompoundFaultNemesis,
     SnapshotNemesis,
-    restart_with_slow_disk,
 )
 from tests.robustness.simulation.final_scenarios import FinalScenario
 from tests.robustness.simulation.membership_changes import MembershipNemesis
 from tests.robustness.simulation.requests import (
     REQUESTS,
     MessageReplayer,
-    campaign,
-    disable_timers,
-    replayed_message,
 )
 from tests.robustness.simulation.session_expiry import SessionExpiryNemesis
 from tests.robustness.simulation.watch_client import WatchClient
 
 ALL_FAULTS: tuple[tuple[Fault, ...], ...] = (*DEFAULT_FAULTS, REQUESTS)
-#: Faults that cannot invalidate a lease. A lease requires correct clocks, and voters that ignore
-#: other candidates while the leader is active (see `ReadOnlyOption.LEASE_BASED`). Network faults
-#: are excluded: a leader notices the loss of its quorum only at the end of the next election
-#: timeout, and the others may have elected another leader by then.
-_LEASE_SAFE_FAULTS = frozenset([*PROCESS_FAULTS, *DISK_FAULTS, *REQUESTS]) - {
-    clock_skew, pause, starvation, campaign, disable_timers, replayed_message,
-}  # fmt: skip
-#: All others of `COMPOUND_FAULTS` include a partition.
-_LEASE_SAFE_COMPOUND_FAULTS = (restart_with_slow_disk,)
 
 
 def run_seed(
@@ -87,15 +67,10 @@ def run_seed(
         size=size,
         seconds=seconds,
         max_proposal_bytes=workload.max_proposal_bytes,
-        lease_reads=True,
     )
     compound_faults = COMPOUND_FAULTS if any(faults) else ()
-    # The sessions expire by jumps of a clock, which are faults, and can invalidate a lease.
+    # The sessions expire by jumps of a clock, which are faults.
     sessions_expire = any(faults) and Random(f"{seed}/has expiry").random() < 0.6
-    if config.lease_reads and config.lease_safe:
-        sessions_expire = False
-        faults = lease_safe_faults(faults)
-        compound_faults = _LEASE_SAFE_COMPOUND_FAULTS if any(faults) else ()
 
     def create_actors(context: RunContext) -> list[Actor]:
         context.cluster.observers += [MessageReplayer(), RemovalChecker(context.is_lost)]
@@ -131,8 +106,3 @@ def run_seed(
         observers=observers,
         trace=trace,
     )
-
-
-def lease_safe_faults(faults: Sequence[Sequence[Fault]]) -> list[list[Fault]]:
-    """Return those of `faults` that cannot invalidate a lease."""
-    return [[fault for fault in group if fault in _LEASE_SAFE_FAULTS] for group in faults]

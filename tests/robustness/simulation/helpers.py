@@ -17,7 +17,7 @@ def context_of(cluster: SimulatedCluster[Any], seed: int) -> RunContext:
     """Return the context of a run on `cluster`, without any fault or actor."""
     recorder = Recorder(lambda: cluster.now)
     context = RunContext(
-        config=draw_run_config(seed, lease_reads=True),
+        config=draw_run_config(seed),
         cluster=cluster,
         workload=KeyValueWorkload(),
         invariants=AllInvariants(),

@@ -263,7 +263,7 @@ class MembershipNemesis(Actor):
     async def _check_removed(self, ids: set[int]) -> None:
         """Check that a leader with a quorum does not have `ids` as members."""
         leader = self.context.find_leader()
-        if leader is None or self.context.config.reads_may_be_stale:
+        if leader is None:
             return
         await leader.raft.read_index(timeout=_TIMEOUT)
         remaining = ids & leader.runtime.state.membership.member_ids()

@@ -252,7 +252,7 @@ async def inspection_by_client(context: RunContext, random: Random) -> None:
     node_id = node.id
     async with _connect(context, node) as client:
         index = await client.read_index()
-        if index < committed and not context.config.reads_may_be_stale:
+        if index < committed:
             context.fail(f"read_index returned {index}, but {committed} was committed before")
     async with _connect(context, node) as client:
         view = await client.get_cluster_view()

@@ -23,7 +23,7 @@ from raftify.testing.fault_injection import (
     default_actors,
     run_seed,
 )
-from raftify.testing.fault_injection.context import draw_run_config, sleep_until_end
+from raftify.testing.fault_injection.context import sleep_until_end
 from raftify.testing.fault_injection.kv_store import KeyValueWorkload, Store
 from raftify.testing.fault_injection.program import main, run_many
 from raftify.testing.fault_injection.runner import summary
@@ -162,7 +162,6 @@ class WorkloadOf(KeyValueWorkload):
 def test_wrong_state_machine_is_found(
     run: Callable[..., RunReport], kind: type[Store], error: type[Exception], message: str
 ) -> None:
-    assert not draw_run_config("a bad machine", lease_reads=True).lease_reads
     with pytest.raises(error, match=message) as caught:
         run("a bad machine", workload=WorkloadOf(kind), size=3, seconds=4, faults=())
     assert any("seed 'a bad machine'" in note for note in caught.value.__notes__)

@@ -62,13 +62,13 @@ def test_a_short_run_sends_each_kind_of_read_on_the_query_stream(
 
 
 def test_seeds_cover_all_configurations() -> None:
-    configs = [draw_run_config(seed, lease_reads=True) for seed in range(60)]
+    configs = [draw_run_config(seed) for seed in range(60)]
     bootstraps = [draw_bootstrap(config.seed, config.size) for config in configs]
     assert {config.size for config in configs} == set(range(1, 8))
     assert {plan.method for plan in bootstraps} == set(BootstrapMethod)
     assert {plan.learners for plan in bootstraps} == {0, 1, 2}
     assert any(plan.first_leader for plan in bootstraps)
-    assert {config.lease_reads for config in configs} == {True, False}
+    assert {config.core_has_lease for config in configs} == {True, False}
     assert {config.mixed_configs for config in configs} == {True, False}
 
 

@@ -180,7 +180,7 @@ class WatchClient(Actor):
         committed = max(other.runtime.state.committed for other in context.running())
         index = await node.raft.read_index(timeout=self.random.choice([0.5, 5.0]))
         applied = node.runtime.state.applied
-        if applied < index or (index < committed and not context.config.lease_reads):
+        if applied < index or index < committed:
             context.fail(
                 f"read_index at {node} returned {index}, but {applied} is applied, and "
                 f"{committed} was committed before"

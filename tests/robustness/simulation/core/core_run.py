@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
+from raftify.core.config import ReadOnlyOption
 from raftify.core.raft_core import RaftCore
 from raftify.core.raw_node import RawNode, SnapshotStatus
 from raftify.core.ready import Ready
@@ -90,6 +91,8 @@ class CoreNode:
         self._to_apply: deque[Entry] = deque()
         self._started_snapshot = Snapshot()
         config = draw_node_config(self._random, self._run.config).raft_config
+        if self._run.config.core_has_lease:
+            config = replace(config, check_quorum=True, read_only_option=ReadOnlyOption.LEASE_BASED)
         config = replace(
             config,
             skip_bcast_commit=self._random.random() < 0.3,  # a node always turns it on
@@ -287,7 +290,7 @@ class CoreRun:
 
     def __init__(self, seed: int) -> None:
         self.random = Random(f"core/{seed}")
-        self.config = draw_run_config(f"core/{seed}", lease_reads=True)
+        self.config = draw_run_config(f"core/{seed}")
         self.invariants = AllInvariants(kind for kind in ALL if kind not in _RUNTIME_INVARIANTS)
         self.messages: deque[Message] = deque()
         self.rejected: Counter[str] = Counter()
