@@ -44,8 +44,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Coroutine, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Container, Coroutine, Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from raftify.concurrency.tasks import settle
@@ -322,10 +322,23 @@ class EndpointTracker:
             self._membership = membership
 
     def record_answer(self, address: str, answer: RaftifyError | str) -> None:
-        """Record the last answer of an address, for error messages and for later searches."""
+        """Record the last answer of an address, for error messages and for later searches.
+
+        All calls of the client can show the answer, so it must not concern one request.
+        """
         text = answer if isinstance(answer, str) else f"{type(answer).__name__}: {answer}"
         error = None if isinstance(answer, str) else answer
         self._answers[address] = _Answer(asyncio.get_running_loop().time(), text, error)
+
+    def record_failed_request(self, address: str, error: RaftifyError) -> None:
+        """Record the error of one request as the last answer of `address`.
+
+        Other calls show only its class, because its text can quote the data of the request. The
+        text of a failed connection concerns all calls.
+        """
+        self.record_answer(address, error)
+        if not isinstance(error, PeerUnreachable | PeerRejected):
+            self._answers[address] = replace(self._answers[address], text=type(error).__name__)
 
     def view_since(self, address: str, since: float) -> ClusterView | None:
         """Return the last view of `address` if it arrived after `since`, a time of the loop."""
@@ -336,11 +349,11 @@ class EndpointTracker:
         """Return True if the last view of any known address has `lacks_isolation`."""
         return any(self._views[a][0].lacks_isolation for a in self.addresses() if a in self._views)
 
-    def describe_answers(self, since: float) -> str:
+    def describe_answers(self, since: float, own: Container[RaftifyError | None] = ()) -> str:
         """Describe the last answer of each address since `since`, a time of the event loop.
 
         It omits the addresses that were not asked, or only a moment ago, because nothing is known
-        about these machines.
+        about these machines. `own` has the errors of the caller's request, whose texts it shows.
         """
         now = asyncio.get_running_loop().time()
         texts = {}
@@ -348,6 +361,8 @@ class EndpointTracker:
             answer = self._answers.get(address)
             if answer and (answer.when >= since or self._has_failed_since(address, since)):
                 texts[address] = answer.text
+                if answer.error and answer.error in own:
+                    texts[address] = f"{type(answer.error).__name__}: {answer.error}"
             elif address in self._tasks and now - self._asked_at[address] >= SILENCE:
                 texts[address] = _NO_ANSWER
         described = "; ".join(f"{where} ({text})" for where, text in group_addresses(texts))

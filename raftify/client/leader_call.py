@@ -24,6 +24,7 @@ Invariants:
 
 - A request that is not repeatable is never sent again after an attempt that may have had an effect.
 - All attempts, searches and pauses share one deadline.
+- An error never has the text of another request's error, which can quote another user's data.
 """
 
 from __future__ import annotations
@@ -133,9 +134,14 @@ class LeaderCall:
     async def handle_error(self, error: RaftifyError, address: str) -> None:
         """Wait until the next attempt after `error` from `address`, or raise the error."""
         endpoints = self._endpoints
-        endpoints.record_answer(address, error)
         self._last_error = name_timeout(error, self._timeout)
-        if isinstance(error, OutcomeUnknown | NodeStopped):
+        is_unknown = isinstance(error, OutcomeUnknown | NodeStopped)
+        # The client waits until an overloaded leader has capacity. After any PeerRejected, another
+        # address may still accept the client.
+        if not (is_unknown or is_retryable(error) or isinstance(error, Overloaded | PeerRejected)):
+            raise error  # it concerns only this request, so the tracker does not record it
+        endpoints.record_failed_request(address, error)
+        if is_unknown:
             if isinstance(error, NodeStopped):
                 endpoints.mark_stopping(address)
             if not self._repeatable:
@@ -144,10 +150,6 @@ class LeaderCall:
             if has_used_timeout(error, self._time_left()):
                 endpoints.forget_leader(address)
                 raise self._deadline_error() from error
-        # The client waits until an overloaded leader has capacity. After any PeerRejected, another
-        # address may still accept the client.
-        elif not (is_retryable(error) or isinstance(error, Overloaded | PeerRejected)):
-            raise error
         # A node that drops a proposal, for example because it is overloaded, still leads.
         if not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
             endpoints.forget_leader(address)
@@ -192,7 +194,7 @@ class LeaderCall:
 
     def _deadline_error(self) -> RaftifyError:
         """Return the error for a passed deadline. Its class depends on the last attempt."""
-        answers = self._endpoints.describe_answers(self._started)
+        answers = self._endpoints.describe_answers(self._started, own=[self._last_error])
         match self._last_error:
             case Overloaded() | LeaderTransferring() as error:
                 return type(error)(f"{error} (still so after {self._timeout:g} s of retries)")

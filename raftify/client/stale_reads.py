@@ -71,9 +71,10 @@ class StaleReads:
         deadline = Deadline(timeout)
         backoff = Backoff(self._random)
         patience = min(PROBE_TIMEOUT, timeout * _SILENT_SHARE)
+        errors: list[RaftifyError] = []
         while deadline.remaining():
             tried: set[str] = set()
-            errors: list[RaftifyError] = []
+            errors.clear()
             while deadline.remaining() and (address := self._next_address(tried)):
                 tried.add(address)
                 try:
@@ -82,7 +83,7 @@ class StaleReads:
                 except _MEMBER_ERRORS as error:
                     if has_used_timeout(error, deadline.remaining()):
                         raise
-                    endpoints.record_answer(address, error)
+                    endpoints.record_failed_request(address, error)
                     errors.append(error)
                 else:
                     if response is not None:
@@ -91,9 +92,8 @@ class StaleReads:
             await self._check_round(errors, started, patience)
             await asyncio.sleep(min(backoff.next_delay(), deadline.remaining()))
             patience = min(2 * patience, timeout)
-        raise PeerUnreachable(
-            f"no member answered within {timeout:g} s: {endpoints.describe_answers(started)}"
-        )
+        answers = endpoints.describe_answers(started, own=errors)
+        raise PeerUnreachable(f"no member answered within {timeout:g} s: {answers}")
 
     def _next_address(self, tried: set[str]) -> str:
         """Return the best address that is not in `tried`, or ""."""

@@ -5,12 +5,20 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable
+from contextlib import suppress
 from copy import copy
 
 import pytest
 
 from raftify import Config, create_client
-from raftify.errors import NoLeader, RaftifyError
+from raftify.errors import (
+    NoLeader,
+    OutcomeUnknown,
+    PermissionDenied,
+    ProposalDropped,
+    RaftifyError,
+    RejectEntry,
+)
 from raftify.errors.timeouts import name_timeout, timed_out
 from raftify.testing.simulation import SimulatedCluster
 from raftify.testing.simulation.cluster import virtual_time
@@ -96,3 +104,21 @@ async def test_a_client_has_the_timeouts_of_its_config() -> None:
         assert "0.02" in await seconds_in_error(client.propose(b"a"))
         assert "0.03" in await seconds_in_error(client.leave_joint())
         assert "0.03" in await seconds_in_error(client.transfer_leader())
+
+
+@pytest.mark.parametrize("kind", [RejectEntry, PermissionDenied, ProposalDropped, OutcomeUnknown])
+@virtual_time
+async def test_an_error_has_no_text_of_another_request(kind: type[RaftifyError]) -> None:
+    """Requests of different users can share a client, and an error can quote their data."""
+    cluster = FakeCluster(1)
+    async with cluster.client() as client:
+        await client.propose(b"a")
+        call = client._call(asyncio.get_running_loop().time(), 1)
+        with suppress(kind):
+            await call.handle_error(kind("private"), client._endpoints.leader_address)
+        other = client._call(asyncio.get_running_loop().time() - 1, 1)
+        with pytest.raises(NoLeader) as raised:
+            await other.run(lambda node, seconds: node.read_index(timeout=seconds))
+        assert "private" not in str(raised.value)
+        if kind is ProposalDropped:  # the call that has got the error still shows it
+            assert "private" in str(call._deadline_error())
