@@ -43,8 +43,9 @@ def test_the_import_loads_no_library_that_only_some_programs_need() -> None:
 @pytest.mark.parametrize(
     ("package", "name", "remedy"),
     [
-        ("pytest", "raftify.testing import StorageSuite", "pip install pytest"),
-        ("pytest", "raftify.testing import StateMachineSuite", "pip install pytest"),
+        ("pytest", "raftify.testing import StorageSuite", "raftify-py[testing]"),
+        ("pytest", "raftify.testing import StateMachineSuite", "raftify-py[testing]"),
+        ("time_machine", "raftify.testing import StateMachineSuite", "raftify-py[testing]"),
         (
             "rocksdict",
             "raftify.storage.rocksdb import RocksDbStorage",

@@ -43,3 +43,11 @@ def test_a_dependency_on_string_hashes_is_detected(tmp_path: Path) -> None:
     broken = machines.KeepsWordsInASet
     assert found.failed == {"TestKeepsWordsInASet": {broken.caught_by}}
     assert found.passed == {"TestWords": 2}
+
+
+@pytest.mark.real
+def test_a_dependency_on_the_clock_is_detected(tmp_path: Path) -> None:
+    """Each of the two other clocks detects one of these state machines."""
+    found = run_suites(tmp_path, FILE, "-k", "TestExpiresBy and another_process")
+    test = machines.ExpiresByTime.caught_by
+    assert found.failed == {"TestExpiresByTime": {test}, "TestExpiresByDate": {test}}

@@ -23,14 +23,17 @@ from raftify.state_machine import (
 
 try:
     import pytest
+    import time_machine  # noqa: F401 - the other process needs it
 except ImportError as error:
     raise ImportError(
-        "raftify.testing.suites.state_machine needs pytest, which raftify itself does not: "
-        "pip install pytest"
+        "StateMachineSuite needs pytest and time-machine, which raftify itself does not: "
+        "pip install 'raftify-py[testing]'"
     ) from error
 
-#: Values of PYTHONHASHSEED for the other processes. Each gives sets of strings another order.
-_HASH_SEEDS = ("1", "2")
+#: PYTHONHASHSEED and the Unix time of each other process. Each seed gives sets of strings another
+#: order. The years are 1970 and 2096, so a usual time in an entry is once in the future and once
+#: in the past.
+_OTHER_PROCESSES = (("1", 0.0), ("2", 4e9))
 _REPLAY_TIMEOUT = 60.0
 
 
@@ -46,8 +49,8 @@ class StateMachineSuite:
             def entries(self) -> Sequence[bytes]:
                 return [b"add 1", b"add 2", b"not a command"]
 
-    The tests check that `apply` is deterministic, also in another process, and that snapshots
-    contain the complete state.
+    The tests check that `apply` is deterministic, also in another process with another clock, and
+    that snapshots contain the complete state.
     """
 
     def make(self) -> AbstractStateMachine:
@@ -83,14 +86,15 @@ class StateMachineSuite:
         assert apply_all(first, self.entries()) == apply_all(second, self.entries())
         assert self.state_of(first) == self.state_of(second)
 
-    @pytest.mark.parametrize("hash_seed", _HASH_SEEDS)
-    def test_apply_is_deterministic_in_another_process(self, hash_seed: str) -> None:
+    @pytest.mark.parametrize(("hash_seed", "clock"), _OTHER_PROCESSES)
+    def test_apply_is_deterministic_in_another_process(self, hash_seed: str, clock: float) -> None:
         """The replicas run in different processes. They share only the log."""
         machine = self.make()
         expected = [*apply_all(machine, self.entries()), self.state_of(machine), digest_of(machine)]
-        assert self._replay(hash_seed) == expected, (
-            "the same entries gave other results or another state in another process. Possible "
-            "causes: the order of a set, clocks, random numbers, `id()`, or local settings"
+        assert self._replay(hash_seed, clock) == expected, (
+            "the same entries gave other results or another state in another process, which has "
+            "another clock and other string hashes. Possible causes: the clock (`time.time`, "
+            "`datetime.now`), the order of a set, random numbers, `id()`, or local settings"
         )
 
     def test_apply_returns_bytes(self) -> None:
@@ -214,10 +218,11 @@ class StateMachineSuite:
         _restore(other, _snapshot(machine), machine.entry_index)
         assert digest_of(other) == digest_of(machine)
 
-    def _replay(self, hash_seed: str) -> list[bytes]:
-        """Apply the entries in a process with `hash_seed`. Return results, state and digest."""
+    def _replay(self, hash_seed: str, clock: float) -> list[bytes]:
+        """Apply the entries in another process. Return results, state and digest."""
         task = {
             "suite": class_reference(type(self)),
+            "clock": clock,
             "entries": [b64encode(entry).decode() for entry in self.entries()],
         }
         module = "raftify.testing.suites.state_machine_replay"

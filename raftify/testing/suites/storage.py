@@ -15,7 +15,7 @@ try:
     import pytest  # noqa: F401 - all tests need it
 except ImportError as error:
     raise ImportError(
-        "raftify.testing.suites.storage needs the package pytest: pip install pytest"
+        "raftify.testing.suites.storage needs pytest: pip install 'raftify-py[testing]'"
     ) from error
 
 from raftify.testing.suites.crash_cases import CrashCases, ReopeningCases

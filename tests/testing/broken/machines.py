@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from time import time
 from typing import BinaryIO, Self
 
 from raftify.errors import RejectEntry
@@ -82,6 +84,24 @@ class CountsForAll(Words):
     def apply(self, data: bytes) -> bytes:
         CountsForAll.total += 1
         return super().apply(data) + str(self.total).encode()
+
+
+class ExpiresByTime(Words):
+    """Compares an expiry in the future with the clock."""
+
+    caught_by = "test_apply_is_deterministic_in_another_process"
+
+    def apply(self, data: bytes) -> bytes:
+        return b"expired" if time() > 3e9 else super().apply(data)
+
+
+class ExpiresByDate(Words):
+    """Compares an expiry in the past with the clock."""
+
+    caught_by = "test_apply_is_deterministic_in_another_process"
+
+    def apply(self, data: bytes) -> bytes:
+        return super().apply(data) if datetime.now(UTC).year > 2020 else b"not expired"
 
 
 class KeepsWordsInASet(Words):
@@ -228,7 +248,7 @@ CORRECT: list[type[Words]] = [Words, AwaitedWords, StreamedWords, RejectsRepetit
 BROKEN: list[type[Words]] = [
     CountsForAll, KeepsWordsInASet, AnswersInText, NeverChanges, ForgetsItsCount, HidesAState,
     ClearsAtASnapshot, SharesItsSnapshot, AddsWhatItRestores, DecodesHalf, CountsQuestions,
-    ReadsOnce, CountsRejections, WritesTooLate,
+    ReadsOnce, CountsRejections, WritesTooLate, ExpiresByTime, ExpiresByDate,
 ]  # fmt: skip
 
 
