@@ -62,6 +62,7 @@ from raftify.errors import (
 )
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import group_addresses
+from raftify.errors.timeouts import without_timeout
 from raftify.peers import Address, ClusterView, Membership, program_mismatch
 from raftify.transport.interface import Handshake, RemoteNode
 
@@ -361,8 +362,8 @@ class EndpointTracker:
             answer = self._answers.get(address)
             if answer and (answer.when >= since or self._has_failed_since(address, since)):
                 texts[address] = answer.text
-                if answer.error and answer.error in own:
-                    texts[address] = f"{type(answer.error).__name__}: {answer.error}"
+                if (error := answer.error) and error in own:
+                    texts[address] = f"{type(error).__name__}: {without_timeout(error)}"
             elif address in self._tasks and now - self._asked_at[address] >= SILENCE:
                 texts[address] = _NO_ANSWER
         described = "; ".join(f"{where} ({text})" for where, text in group_addresses(texts))

@@ -116,7 +116,7 @@ async def test_an_error_has_no_text_of_another_request(kind: type[RaftifyError])
         call = client._call(asyncio.get_running_loop().time(), 1)
         with suppress(kind):
             await call.handle_error(kind("private"), client._endpoints.leader_address)
-        other = client._call(asyncio.get_running_loop().time() - 1, 1)
+        other = client._call(asyncio.get_running_loop().time() - 2, 1)  # its time has ended
         with pytest.raises(NoLeader) as raised:
             await other.run(lambda node, seconds: node.read_index(timeout=seconds))
         assert "private" not in str(raised.value)
