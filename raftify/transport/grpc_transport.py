@@ -57,6 +57,7 @@ from raftify.transport.connection.channel import PEER_PORT_CONNECTIONS, create_s
 from raftify.transport.connection.tls import CertificateExpiryMonitor, server_credentials
 from raftify.transport.connection.trust import revocations_of
 from raftify.transport.incoming.admission import DecodeErrorInterceptor
+from raftify.transport.incoming.connection_count import warn_at_limit
 from raftify.transport.incoming.limits import CallLimits
 from raftify.transport.incoming.server import RaftServicer
 from raftify.transport.incoming.services import GrpcRouter
@@ -253,6 +254,7 @@ class _Listener:
         self._credentials: grpc.ServerCredentials | None = None
         #: gRPC's internal tasks for this server; see `leak_server`.
         self._serving: set[asyncio.Task[object]] = set()
+        self._counting: asyncio.Task[None] | None = None
         self.servicer: RaftServicer | None = None
         self.port = 0
 
@@ -283,6 +285,8 @@ class _Listener:
         await server.start()
         # Other code may have started tasks, too. gRPC's tasks have a known coroutine name.
         self._serving = {t for t in asyncio.all_tasks() - before if is_server_task(t)}
+        counting = warn_at_limit(self.port, self._config, self._logger)
+        self._counting = asyncio.create_task(counting, name="raftify-count-connections")
 
     async def _wait_for_own_address(self) -> list[str]:
         """Return the result of `resolve_own_address`. Wait while the host name is unknown."""
@@ -310,6 +314,8 @@ class _Listener:
                 self.port = server.add_secure_port(address, self._credentials)
 
     async def stop(self, *, grace: float) -> None:
+        if self._counting is not None:
+            await settle(self._counting)
         if self.servicer is not None:
             await self.servicer.close(grace=grace)
         if self._server is not None:

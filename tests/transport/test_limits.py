@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from raftify.transport import connect
 from raftify.transport.connection import channel
 from raftify.transport.connection.channel import max_connections
 from raftify.transport.connection.rpc_errors import final_status, typed_error_in, write
-from raftify.transport.incoming import admission, snapshot_receiver
+from raftify.transport.incoming import admission, connection_count, snapshot_receiver
 from raftify.transport.interface import Handshake
 from raftify.transport.protocol.handshake import Metadata, is_accepted, peer_metadata
 from raftify.wire import raft_service_pb2 as pb
@@ -41,6 +42,7 @@ from tests.transport.fakes import (
     files_in,
     message,
     snapshot_message,
+    until,
 )
 
 pytestmark = pytest.mark.real
@@ -298,6 +300,21 @@ class TestConnections:
         await remotes[0].close()
         assert await remotes[1].read_index(timeout=5) == 77
         await asyncio.gather(*(remote.close() for remote in remotes))
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+    async def test_a_node_logs_that_it_has_reached_the_limit(
+        self, machines: Machines, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        monkeypatch.setattr(connection_count, "_CHECK_INTERVAL", 0.01)
+        one = await machines.start(1, config=Config(max_connections=2))
+        port = int(one.address.rpartition(":")[2])
+        async with AsyncExitStack() as stack:
+            for _ in range(2):
+                assert not connection_count._has_connections(port, 2)
+                remote = connect(one.address, Config())
+                stack.push_async_callback(remote.close)
+                await remote.read_index(timeout=5)
+            await until(lambda: any(record.args == (port, 2) for record in caplog.records))
 
     def test_the_default_limit_leaves_file_descriptors_for_the_node(self) -> None:
         resource = pytest.importorskip("resource")

@@ -252,6 +252,7 @@ _NOT_RUNNING: Final = "no program listens on that port: the node is not running"
 _NO_ROUTE: Final = "the machine or the network is down"
 _NO_RESPONSE: Final = "no response: the machine is down, or a firewall drops the packets"
 _UNRESOLVED: Final = "the host name cannot be resolved: check the name and the name server"
+_LIMIT: Final = "A node at `max_connections` does this"
 #: gRPC's texts for network errors, and their causes.
 _CAUSES: Final = (
     (re.compile(r"connection refused", re.I), _NOT_RUNNING),
@@ -283,7 +284,8 @@ def classify_connection_error(
     if tls is None:
         if _CLOSED.search(details):
             return PeerUnreachable(
-                f"cannot connect to {where}: it closed the connection immediately ({details})"
+                f"cannot connect to {where}: it closed the connection immediately. "
+                f"{_LIMIT} ({details})"
             )
         return _unreachable(where, details)
     if verify := _VERIFY.search(details):
@@ -378,7 +380,7 @@ def _server_without_tls(where: str, tls: TlsConfig) -> CertificateRejected:
 def _closed_in_handshake(where: str, tls: TlsConfig, details: str) -> PeerUnreachable:
     return PeerUnreachable(
         f"cannot connect to {where}: it closed the connection during the TLS handshake; "
-        f"{_certificate_hint(tls)} ({details})"
+        f"{_certificate_hint(tls)}. {_LIMIT} ({details})"
     )._with_reason(ErrorReason.CLOSED_IN_TLS_HANDSHAKE)
 
 

@@ -3,6 +3,7 @@
 server.py              the handlers of raft_service.proto
 admission.py           the checks before a handler runs
 limits.py              the limits for the calls of clients
+connection_count.py    logs that a port has reached its limit of connections
 recheck.py             ends the calls whose caller has lost its rights
 propose_server.py      the stream of one caller's writes
 query_server.py        the stream of one caller's reads
