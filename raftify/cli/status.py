@@ -72,7 +72,8 @@ _SECURITY_TEXTS: Final = {
 #: This is no `Problem`: nothing has failed, and an operator cannot change the program.
 _NO_DIGEST: Final = (
     "note: the members cannot detect a diverged state, because the state machine has no `digest` "
-    "method; see docs/state-machines/contract.md"
+    "method. Add a quick one: for a large state, return a checksum that `apply` updates; see "
+    "docs/state-machines/contract.md"
 )
 
 
@@ -154,7 +155,7 @@ def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     status = asyncio.run(_observe(arguments))
     if arguments.wait and status.healthy and (reason := _reason_to_wait(status)):
-        print_problem(f"the time has ended before the upgrade: {reason.text}")
+        print_problem(f"the time has ended too early: {reason.text}")
         return 1
     return 0 if status.healthy else 1 if status.leader_id else 3
 
@@ -220,7 +221,10 @@ def _waiting_text(status: ClusterStatus, problem: Problem) -> str:
 
 
 def _reason_to_wait(status: ClusterStatus) -> Problem | None:
-    """Return the first problem of an unhealthy cluster, or else an unfinished upgrade."""
+    """Return the first problem of an unhealthy cluster, or an unfinished join or upgrade."""
+    if status.healthy and status.joins:
+        # A script may stop the next machine after the wait, so the new node must be a voter.
+        return Problem(ProblemKind.JOINING, status.joins[0])
     return status.unfinished_upgrade() if status.healthy else status.problems[0]
 
 
@@ -238,7 +242,8 @@ def _print(console: Console, status: ClusterStatus, arguments: argparse.Namespac
 def show_status(console: Console, status: ClusterStatus) -> None:
     """Print "healthy" or the problems, the table, and why members do not answer."""
     if status.healthy:
-        text = f": {status.label(status.leader_id)} is the leader, and all members have caught up"
+        members = "voters" if status.joins else "members"
+        text = f": {status.label(status.leader_id)} is the leader, and all {members} have caught up"
         console.print(Text.assemble(("healthy", "bold green"), text), soft_wrap=True)
     for problem in status.problems:
         label = ("warning", "bold yellow") if problem.is_warning else ("problem", "bold red")

@@ -181,8 +181,8 @@ class MembershipChanger:
             raise timed_out(
                 "the new learners did not receive and apply the log",
                 timeout,
-                f": {names}. They become voters when they have caught up. Check their logs and "
-                "their addresses, or remove them",
+                f": {names}. They become voters when they have caught up. `raftify-cli status` "
+                "shows how far they are",
             ) from None
 
     async def execute_change(

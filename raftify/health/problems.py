@@ -162,6 +162,11 @@ class HealthMonitor:
         self._logged_call: float | None = None
         #: By method: the text of its last fault, and the check that has found it.
         self._call_faults: dict[str, tuple[str, float]] = {}
+        #: The highest pair of the applied index and the bytes of a snapshot file. A transfer that
+        #: fails and begins again does not exceed it, so it is no progress.
+        self._position = (-1, 0)
+        #: When this node last exceeded that position, or was restoring a snapshot.
+        self.progress_time: float | None = None
 
     def without_leader_seconds(self, now: float) -> float | None:
         return None if self._state.leader_id else now - (self._last_leader or now)
@@ -197,6 +202,10 @@ class HealthMonitor:
         if state.leader_id not in (INVALID_ID, state.node_id) or not is_running:
             self._last_other_leader = now
         self._last_tick = now
+        position = state.applied, state.snapshot_file_bytes
+        if position > self._position or self._runner.current_call(now)[0] == "restore":
+            self._position = position
+            self.progress_time = now
         if now >= self._next_check:
             self._next_check = now + _CHECK_INTERVAL
             self._update(self._find(now), now)

@@ -103,6 +103,9 @@ def node_report(
         snapshot_age_seconds=timeline.snapshot_age(),
         snapshot_failures=state.snapshot_failures,
         has_last_snapshot_failed=state.has_last_snapshot_failed,
+        snapshot_file_bytes=state.snapshot_file_bytes,
+        follower_snapshot_seconds=_age(state.follower_snapshot_time, now),
+        progress_seconds=_age(health.progress_time, now),
         pending_proposals=len(requests.proposals),
         pending_reads=len(requests.reads),
         pending_conf_changes=pending_conf_changes,
@@ -112,6 +115,10 @@ def node_report(
         **_hash_check(context, health),
         **_measurements(context, now),
     )
+
+
+def _age(time: float | None, now: float) -> float | None:
+    return None if time is None else now - time
 
 
 def _program(machine: AbstractStateMachine) -> dict[str, Any]:

@@ -31,7 +31,8 @@ from raftify.peers import Membership, label_of
 from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import NodeReport
 
-CHECK_LINK: Final = "check the network, firewall, MTU and certificates between these machines"
+#: The reports do not show why a link fails. The log of a member has the error of its connection.
+CHECK_LINK: Final = "read the logs of these members"
 #: A message that is younger than this many election timeouts shows that its sender runs. A node
 #: sends one probe in each election timeout.
 RECENT_TIMEOUTS: Final = 2.5

@@ -121,6 +121,8 @@ class SnapshotManager:
         self._wake = asyncio.Event()
         #: A follower needs a snapshot that covers this index.
         self._required_index = 0
+        #: `NodeState.snapshot_file_bytes` at the last request for a follower.
+        self._written_at_request = 0
         #: The last snapshot whose file could not be read.
         self._corrupted: Snapshot | None = None
         #: The start has not read the latest snapshot, because the state machine had its own files.
@@ -163,10 +165,17 @@ class SnapshotManager:
                 future.set_exception(make_error())
 
     def request_for_follower(self, index: int) -> None:
-        """Take a snapshot that covers `index` as soon as possible: a follower needs it."""
+        """Take a snapshot that covers `index` as soon as possible: a follower needs it.
+
+        The leader calls this at each heartbeat of that follower, until the snapshot exists.
+        """
         # `_required_index` only grows, and a snapshot waits until that index is applied. So an
         # index that is never committed would block all later requests.
         index = min(index, self._state.committed)
+        written = self._state.snapshot_file_bytes
+        if index > self._required_index or written != self._written_at_request:
+            self._written_at_request = written
+            self._state.follower_snapshot_time = asyncio.get_running_loop().time()
         if index > self._required_index:
             self._required_index = index
             self._wake.set()

@@ -177,7 +177,10 @@ class NodeState:
         #: Counters since the start, for the exporter.
         self.leader_changes = self.committed_as_leader = self.snapshot_failures = 0
         self.has_last_snapshot_failed = False
-        #: See the fields of `NodeReport` with these two names.
+        #: When the snapshot that a follower waits for last made progress; None before the first.
+        self.follower_snapshot_time: float | None = None
+        #: See the fields of `NodeReport` with these names.
+        self.snapshot_file_bytes = 0
         self.state_differences = 0
         self.last_backup_time = 0.0
         self.running = RunningState.NEW

@@ -271,6 +271,11 @@ class NodeReport(Metrics):
         committed_as_leader: number of entries that this node has committed as the leader.
         log_bytes, available_bytes: the size of the log, and the space for further entries. Only
             the storage quota measures them.
+        snapshot_file_bytes: the bytes so far of the last snapshot that it began to write or to
+            receive.
+        follower_snapshot_seconds: on the leader, the time since it began or continued to write a
+            snapshot that a follower waits for.
+        progress_seconds: the time since it applied an entry, or got further with a snapshot.
         counts: the `reported_counts` of an add-on's state machine.
         queue: messages and calls that the node has not processed yet.
         latency: for "write" and "read", from a call on this node to its response or error. Also
@@ -313,6 +318,9 @@ class NodeReport(Metrics):
     snapshot_age_seconds: Seconds | None = None
     snapshot_failures: int = 0
     has_last_snapshot_failed: bool = False
+    snapshot_file_bytes: int = 0
+    follower_snapshot_seconds: Seconds | None = None
+    progress_seconds: Seconds | None = None
     pending_proposals: int = 0
     pending_reads: int = 0
     pending_conf_changes: int = 0

@@ -8,8 +8,11 @@ import os
 import re
 import shutil
 import signal
+import threading
+from collections.abc import Callable
 from pathlib import Path
 from subprocess import PIPE, Popen, run
+from typing import BinaryIO, cast
 
 import pytest
 
@@ -17,6 +20,7 @@ import raftify
 from examples.support.children import TOP
 from raftify import MemStorage, Raft
 from raftify.config.secret import generate_secret
+from raftify.state_machine import BinaryWriter
 from tests.support.cli_process import CliProcess, Servers
 from tests.support.forked_python import PYTHON
 from tests.support.local_cluster import LocalCluster
@@ -65,6 +69,52 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
         assert rows[one]["snapshot_age_seconds"] > 0
         assert rows[one]["data_bytes"] > 0
         assert rows[one]["version"] == raftify.__version__
+
+
+async def test_status_names_the_limit_of_connections(tmp_path: Path, cli: CliProcess) -> None:
+    async with LocalCluster(tmp_path, max_connections=1) as cluster:
+        node = await cluster.bootstrap()
+        async with raftify.create_client(node.address) as client:
+            await client.get_peers()
+            _, out, _ = await cli.run("status", node.address)
+    assert "max_connections" in out
+
+
+async def test_a_join_is_no_problem_while_the_leader_writes_its_snapshot(
+    tmp_path: Path, cli: CliProcess
+) -> None:
+    has_begun = threading.Event()
+    may_end = threading.Event()
+
+    class SlowSnapshot(raftify.StreamingStateMachine):
+        def apply(self, data: bytes) -> bytes:
+            return data
+
+        def write_snapshot(self, file: BinaryWriter) -> Callable[[], None]:
+            def write() -> None:
+                file.write(b"x" * 4_000_000)  # more than the node buffers
+                has_begun.set()
+                may_end.wait()
+
+            return write
+
+        def read_snapshot(self, file: BinaryIO) -> None:
+            file.read()
+
+    may_end.set()  # the first node takes a snapshot at its start
+    async with LocalCluster(tmp_path, cast("type[Tally]", SlowSnapshot)) as cluster:
+        leader = await cluster.bootstrap()
+        may_end.clear()
+        has_begun.clear()
+        joining = asyncio.create_task(cluster.join(leader))
+        try:
+            assert await asyncio.to_thread(has_begun.wait, 20)
+            code, out, _ = await cli.run("status", leader.address)
+        finally:
+            may_end.set()
+        await joining
+    assert code == 0, out
+    assert re.search(r"(?m)^join: .* 4,000,000 bytes", out), out
 
 
 async def test_status_names_a_missing_digest(tmp_path: Path, cli: CliProcess) -> None:

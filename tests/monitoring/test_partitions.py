@@ -11,8 +11,10 @@ from unittest.mock import patch
 import pytest
 
 from raftify import ProblemKind
+from raftify.concurrency.tasks import settle
 from raftify.errors import RaftifyError
 from raftify.monitoring.cluster_status import ClusterStatus
+from raftify.monitoring.links import CHECK_LINK
 from raftify.monitoring.poller import ClusterPoller
 from raftify.monitoring.prometheus import _samples
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
@@ -154,7 +156,7 @@ async def test_the_network_is_not_blamed_just_after_a_start(cluster: SimulatedCl
     assert "it has just started" in problem.text
     await asyncio.sleep(15)
     texts = [problem.text for problem in (await status_of(cluster)).problems]
-    assert any("check the network" in text for text in texts)
+    assert any(CHECK_LINK in text for text in texts)
 
 
 @pytest.mark.slow
@@ -171,7 +173,7 @@ async def test_a_member_that_receives_nothing_is_not_the_fault_of_the_operator(
     await asyncio.sleep(13)
     (problem,) = (await status_of(cluster)).problems
     assert (problem.kind, problem.node_id) == ("no contact", follower.id)
-    assert "MTU" in problem.text
+    assert "MTU" not in problem.text  # a node at `max_connections` looks the same
 
 
 @pytest.mark.parametrize("both_ways", [False, True])
@@ -336,3 +338,42 @@ async def test_the_lag_of_a_silent_member_after_an_election(cluster: SimulatedCl
         if name == "peer_lag_entries"
     }
     assert lags[str(silent.id)] == report.committed - silent.raft.metrics().last_index == 2
+
+
+async def begin_join(cluster: SimulatedCluster, conditions: LinkConditions) -> asyncio.Task[None]:
+    """Begin a join that needs a snapshot of several megabytes over a link with `conditions`."""
+    leader, *_ = await roles(cluster)
+    await leader.raft.propose(b"x" * 1_000_000)
+    node = cluster.new_machine()
+    cluster.network.set_link(leader.name, node.name, conditions)
+    return asyncio.create_task(cluster.rejoin(node))
+
+
+@pytest.mark.slow
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_join_that_makes_progress_is_no_problem(cluster: SimulatedCluster) -> None:
+    joining = await begin_join(cluster, LinkConditions(bytes_per_second=100_000))
+    seen = set()
+    for _ in range(3):
+        await asyncio.sleep(5)
+        status = await status_of(cluster)
+        assert [problem for problem in status.problems if not problem.is_warning] == []
+        seen.update(status.joins)
+    assert len(seen) == 3
+    await settle(joining)  # the join continues without its caller
+    leader = await cluster.leader()
+    await leader.raft.wait(60).until(
+        lambda metrics: len(metrics.membership.conf_state.voters) == 4, "the end of the join"
+    )
+    assert (await status_of(cluster)).joins == []
+
+
+@pytest.mark.slow
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_join_without_progress_is_a_problem(cluster: SimulatedCluster) -> None:
+    joining = await begin_join(cluster, LinkConditions(max_packet_bytes=10_000))
+    await asyncio.sleep(20)
+    status = await status_of(cluster)
+    await settle(joining)
+    assert (status.healthy, status.joins) == (False, [])
+    assert ProblemKind.JOINING in [problem.kind for problem in status.problems]

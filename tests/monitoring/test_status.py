@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from rich.console import Console
 
-from raftify.cli.status import _wait, show_status
+from raftify.cli.status import _reason_to_wait, _wait, show_status
 from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.monitoring.cluster_status import Observations
 from raftify.wire.report import NodeReport
@@ -35,7 +35,7 @@ def observe(*changed: NodeReport) -> Observations:
     [
         (report(2, applied=8), "behind", None),
         (report(1, peers=progress(2, state="snapshot")), "behind", None),
-        (report(1, membership=JOINING, events=[event("membership", 7)]), "joining", 7),
+        (report(1, membership=JOINING, events=[event("membership", 17)]), "joining", 17),
         (report(1, membership=MEMBERS | {"index": 2, "voters_outgoing": [1]}), "joint", None),
         (report(2, leader_id=0), "no contact", None),
         (report(2, running_state="starting"), "not running", None),
@@ -107,9 +107,9 @@ def test_a_lag_with_a_known_cause_has_no_line_of_its_own(kind: str) -> None:
     assert texts(observe(changed)) == ["n:2 (node 2): stuck"]
 
 
-def test_the_network_is_blamed_only_for_entries_that_have_not_arrived() -> None:
-    assert "network" in texts(observe(report(2, applied=3, committed=3)))[0]
-    assert "network" not in texts(observe(report(2, applied=3)))[0]
+def test_a_member_that_is_behind_shows_whether_the_entries_have_arrived() -> None:
+    assert "received 3" in texts(observe(report(2, applied=3, committed=3, last_index=3)))[0]
+    assert "received 9" in texts(observe(report(2, applied=3)))[0]
 
 
 LINK = degraded("link", 1, other_id=3)
@@ -380,22 +380,40 @@ def test_the_lifetime_of_a_certificate_has_a_suitable_unit(days: float, text: st
     assert f"expires in {text}" in texts(observe(report(2, certificate_days_left=days)))[0]
 
 
+@pytest.mark.parametrize(
+    ("seconds", "has_failed", "is_healthy"),
+    [(1, False, True), (30, False, False), (1, True, False)],
+)
+def test_a_join_waits_for_the_snapshot_of_the_leader(
+    seconds: int, has_failed: bool, is_healthy: bool
+) -> None:
+    leader = report(
+        1,
+        membership=JOINING | {"index": 2},
+        follower_snapshot_seconds=seconds,
+        has_last_snapshot_failed=has_failed,
+    )
+    status = observe(leader, report(3, applied=0, progress_seconds=60)).status(0)
+    assert status.healthy is is_healthy
+    assert len(status.further_lines()) == is_healthy
+    reason = _reason_to_wait(status)
+    assert reason is not None
+    assert reason.kind == "joining"
+
+
 def test_a_joining_node_that_has_stopped_can_be_removed() -> None:
     observed = observe(report(1, membership=JOINING | {"index": 2}))
-    assert [problem.text[-4:] for problem in observed.status(0).problems] == ["wait"]
+    assert observed.status(0).healthy
     observed.record("n:3", REFUSED, 0)
     assert "member remove ADDR -- 3" in observed.status(0).problems[-1].text
 
 
-def test_without_a_running_member_the_status_says_to_start_it() -> None:
+def test_without_a_running_member_the_status_shows_the_errors() -> None:
     observed = Observations(["n:1"])
     observed.record("n:1", REFUSED, 0)
     output = io.StringIO()
     show_status(Console(file=output), observed.status(0))
-    assert output.getvalue() == (
-        "problem: no member answers this machine: n:1: refused. Start the node. If it already "
-        "runs, read its log, and check the address\n"
-    )
+    assert output.getvalue() == "problem: no member answers this machine: n:1: refused\n"
 
 
 def poller_of(*observations: Observations) -> Mock:

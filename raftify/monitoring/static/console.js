@@ -76,7 +76,7 @@ function showSummary(state, headline, detail, problems = []) {
   showList("problems", problems);
 }
 
-function showStatus({ healthy, has_leader, leader_id, members, problems }, time) {
+function showStatus({ healthy, has_leader, leader_id, members, problems, joins }, time) {
   const items = problems.map(({ kind, text, seconds, is_warning }) => ({
     kind,
     text: is_warning ? `Warning: ${text}` : text,
@@ -84,7 +84,7 @@ function showStatus({ healthy, has_leader, leader_id, members, problems }, time)
   }));
   if (healthy) {
     const leader = machine(members.find((member) => member.node_id === leader_id));
-    showSummary("healthy", "Healthy", `${leader} (node ${leader_id}) is the leader, and all members have caught up.`, items);
+    showSummary("healthy", "Healthy", `${leader} (node ${leader_id}) is the leader, and all ${joins.length ? "voters" : "members"} have caught up.`, items);
     return;
   }
   // A member that only this server cannot reach is no problem of the cluster.

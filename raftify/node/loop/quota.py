@@ -46,6 +46,7 @@ from raftify.extended_machine import PersistentStateMachine
 from raftify.node.apply.applier import EMPTY_PROPOSAL
 from raftify.node.context import NodeContext
 from raftify.node.leader_transfer import LeaderTransfer
+from raftify.node.state import NodeState
 from raftify.peers import label_of
 from raftify.storage.backend import UNLIMITED, StorageSpace
 from raftify.wire.records import SnapshotDescriptor, SnapshotSink
@@ -419,7 +420,8 @@ class StorageQuota:
                 self._has_refused_snapshot = True  # `measure` handles it on the event loop
                 raise
         sink = self._context.storage.create_snapshot_sink(file_id)
-        return _LimitedSink(sink, self._check_disk) if self.is_enabled else sink
+        self._context.state.snapshot_file_bytes = 0
+        return _LimitedSink(sink, self._check_disk, self._context.state)
 
     def _check_disk(self, size: int) -> int:
         """Return the space for snapshots. Raise StorageFull if it is less than `size`."""
@@ -435,10 +437,13 @@ class StorageQuota:
 
 
 class _LimitedSink:
-    """A SnapshotSink that checks the free space regularly, see `StorageQuota._check_disk`."""
+    """A SnapshotSink that counts its bytes for the status, and checks the free space regularly."""
 
-    def __init__(self, sink: SnapshotSink, check_disk: Callable[[int], int]) -> None:
+    def __init__(
+        self, sink: SnapshotSink, check_disk: Callable[[int], int], state: NodeState
+    ) -> None:
         self._sink = sink
+        self._state = state
         self._check_disk = check_disk
         #: The bytes that may be written before the next check.
         self._allowed = 0
@@ -452,4 +457,5 @@ class _LimitedSink:
                 self.abort()  # otherwise a program that ignores the error would finish the file
                 raise
         self._allowed -= len(data)
+        self._state.snapshot_file_bytes += len(data)
         return self._sink.write(data)

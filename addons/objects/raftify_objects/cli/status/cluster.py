@@ -94,7 +94,7 @@ class ObjectsStatus(ClusterStatus):
         )
 
     def further_lines(self) -> list[StatusLine]:
-        lines = []
+        lines = ClusterStatus.further_lines(self)
         if self.lacks_isolation and len(self.members) > 1:
             lines.append(StatusLine("note", _NO_ISOLATION, is_in_console=False))
         if self.jobs and (text := self.jobs.text()):
