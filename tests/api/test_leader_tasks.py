@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import cast
@@ -15,6 +16,7 @@ from raftify.api.raft import Raft
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.config import Config
 from raftify.core.types import INVALID_ID, Role
+from raftify.node.call_records import CallRecords
 from raftify.node.state import NodeState
 from raftify.peers import Membership
 from raftify.storage.interface import StoreIdentity
@@ -47,6 +49,7 @@ def leader_of(
     node = SimpleNamespace(
         state=state,
         config=Config(),
+        call_records=CallRecords(time.monotonic),
         api=SimpleNamespace(read_index=read_index or confirm),
         context=SimpleNamespace(background=BackgroundTasks(logging.getLogger("test"))),
         logger=logging.getLogger("test"),

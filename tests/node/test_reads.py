@@ -226,7 +226,7 @@ async def test_a_coroutine_that_the_program_cancels_fails_its_query(
     await asyncio.sleep(1)
     assert node.machine.gate is not None
     node.machine.gate.cancel()
-    with pytest.raises(QueryFailed, match="was cancelled"):
+    with pytest.raises(QueryFailed, match="CancelledError"):
         await call
 
 
