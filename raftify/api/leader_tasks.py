@@ -29,7 +29,7 @@ from typing import Final
 from raftify.api.node import RaftNode
 from raftify.concurrency.tasks import run_shielded
 from raftify.errors import NodeStopped, RaftifyError
-from raftify.node.call_records import FAILURES, SLOW_SECONDS, raise_if_cancelled
+from raftify.node.call_records import FAILURES, SLOW_SECONDS, raise_if_cancelled, refuse_generator
 
 #: Seconds before `start` is called again after an exception. The delay doubles with each failure.
 _MIN_DELAY: Final = 0.1
@@ -145,6 +145,7 @@ class LeaderTask:
             start = records.clock()
             result = callback(term)
             records.record_end(_NAME, start)  # a plain function blocks the event loop
+            refuse_generator(result)
             if inspect.isawaitable(result):
                 await result
         except FAILURES as error:

@@ -654,7 +654,7 @@ class RaftNode(Generic[Machine_co]):
             if task.cancelled():
                 raise NodeStopped(
                     f"the program has cancelled the task {task.get_name()} of the node. A method "
-                    "such as `apply` or `restore` must cancel only the tasks that it has created"
+                    "of the state machine must cancel only the tasks that it has created"
                 )
             task.result()  # raises the exception that the task failed with
         if self._rejection is not None:

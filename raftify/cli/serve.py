@@ -54,6 +54,7 @@ from raftify.errors import (
     CommittedLogConflict,
     ConfigError,
     DeadlineExceeded,
+    NodeStopped,
     PeerRejected,
     StateMachineError,
     StorageError,
@@ -171,6 +172,10 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             runner.run(_until_signal(_run_node(state, setup, startup, config, arguments)))
+        except (SystemExit, KeyboardInterrupt) as error:
+            # asyncio passes these on from any task. They are no request: a signal raises neither.
+            place = f" at {place}" if (place := place_of(error)) else ""
+            raise NodeStopped(f"the program raised {type(error).__name__}{place}") from error
         except CommittedLogConflict as error:
             raise StorageError(str(error)) from error
         except CertificateRejected:

@@ -133,13 +133,25 @@ class CancelsMainTask(Tally):
         task.cancel()
 
 
-async def test_a_cancellation_without_a_signal_is_a_failure(tmp_path: Path) -> None:
+class ExitsInCallback(Tally):
+    def __init__(self) -> None:
+        super().__init__()
+        asyncio.get_running_loop().call_soon(sys.exit, 0)
+
+
+@pytest.mark.parametrize(
+    ("machine", "cause"),
+    [("CancelsMainTask", b"CancelledError"), ("ExitsInCallback", b"SystemExit")],
+)
+async def test_an_end_without_a_signal_is_a_failure(
+    machine: str, cause: bytes, tmp_path: Path
+) -> None:
     address = free_address()
     serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}")
-    async with program("-m", "raftify.cli.main", *serve, f"{__name__}:CancelsMainTask") as server:
+    async with program("-m", "raftify.cli.main", *serve, f"{__name__}:{machine}") as server:
         output, _ = await server.communicate()
     assert server.returncode == 1
-    assert b"CancelledError" in output
+    assert cause in output
 
 
 async def serve_beside_false_libraries(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NoReturn
@@ -13,13 +13,20 @@ from typing import Any, BinaryIO, NoReturn
 import pytest
 
 from raftify import (
+    AbstractLogEntry,
     AbstractStateMachine,
     BinaryWriter,
     LmdbStorage,
     Raft,
     StreamingStateMachine,
 )
-from raftify.errors import NodeStopped, QueryFailed, RejectEntry, StateMachineError
+from raftify.errors import (
+    NodeStopped,
+    QueryFailed,
+    RejectEntry,
+    StateMachineError,
+    UnsupportedCommand,
+)
 from raftify.testing import MemoryNetwork
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import Problem, ProblemKind
@@ -54,6 +61,18 @@ def raise_key_error(*_: object) -> NoReturn:
 async def take_two_seconds(*_: object) -> bytes:
     await asyncio.sleep(2)
     return b""
+
+
+def generate(*_: object) -> Iterator[None]:
+    yield
+
+
+async def generate_async(*_: object) -> AsyncIterator[None]:
+    yield
+
+
+async def create_machine(*_: object) -> Tally:
+    return Tally()
 
 
 #: None of them raises an `Exception`.
@@ -286,3 +305,49 @@ async def test_a_callback_that_delays_the_end_of_a_leadership_is_named(
     await task.close()
     problem = await warning_for(cluster, node, "on_leader_change")
     assert f"`{slow}`" in problem.text
+
+
+# -- methods whose body has no effect -------------------------------------------------------
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("restore", [generate, generate_async, create_machine])
+async def test_a_restore_that_cannot_have_changed_the_state_fails(
+    restore: Callable[..., object], tmp_path: Path
+) -> None:
+    async with real_node(Tally(), tmp_path) as raft:
+        await raft.propose(b"entry")
+    with pytest.raises(StateMachineError) as failure:
+        async with real_node(machine_with("restore", restore), tmp_path) as raft:
+            await raft.ready()
+    assert failure.value.operation == "restore"
+
+
+@pytest.mark.parametrize("callback", [generate, generate_async])
+@simulated(1)
+async def test_a_callback_that_is_a_generator_is_named(
+    cluster: SimulatedCluster, callback: Callable[[int], Any]
+) -> None:
+    node = await cluster.leader()
+    node.raft.on_leader_change(callback)
+    await warning_for(cluster, node, "on_leader_change")
+
+
+class ExitingEntry(AbstractLogEntry):
+    def encode(self) -> bytes:
+        return b"entry"
+
+    @classmethod
+    def decode(cls, data: bytes) -> NoReturn:
+        sys.exit(0)
+
+
+@pytest.mark.real
+async def test_an_exit_in_decode_fails_only_its_proposal(tmp_path: Path) -> None:
+    class Typed(Tally):
+        entry_type = ExitingEntry
+
+    async with real_node(Typed(), tmp_path) as raft:
+        with pytest.raises(UnsupportedCommand):
+            await raft.propose(ExitingEntry())
+        await raft.read_index()

@@ -67,7 +67,7 @@ from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.node.apply.call_lock import CallLock
 from raftify.node.apply.condition import StateCondition
-from raftify.node.call_records import FAILURES, CallRecords, raise_if_cancelled
+from raftify.node.call_records import FAILURES, CallRecords, raise_if_cancelled, refuse_generator
 from raftify.node.state import StateMachineCall
 from raftify.sessions import Rejection, SessionTable, file_header, split_snapshot
 from raftify.state_machine import (
@@ -395,9 +395,11 @@ class StateMachineRunner:
         data = await self._worker.run(lambda: _read_all(self._read_sessions(file)))
         if inspect.iscoroutinefunction(machine.restore):
             with self._call:
-                await machine.restore(data)
+                result = await machine.restore(data)
         else:
-            await self._run(_call_to_end, machine.restore, data)
+            result = await self._run(_call_to_end, machine.restore, data)
+        if isinstance(result, AbstractStateMachine) and result is not machine:
+            raise TypeError("it returned another object. It must replace the state of `self`")
 
     # -- snapshots --------------------------------------------------------------------------
 
@@ -507,9 +509,9 @@ class StateMachineRunner:
             self.records.record_failure(operation, error)
         name = self._name()
         frames = traceback.extract_tb(error.__traceback__)
-        if operation == "apply" and frames and not isinstance(error, ConfigError):
+        if operation == "apply" and frames[1:] and not isinstance(error, ConfigError):
             # The text of the exception often contains the entry, and clients receive this message.
-            frame = frames[:2][-1]  # the frame of the user's `apply`, if it was entered
+            frame = frames[1]  # the frame of the user's `apply`
             detail = f"see {Path(frame.filename).name}, line {frame.lineno}"
         else:
             detail = str(error)
@@ -713,15 +715,17 @@ def _call_for_future(call: Callable[[], T]) -> T:
         raise RuntimeError("the method raised StopIteration") from error
 
 
-def _call_to_end(function: Callable[..., object], *args: object) -> None:
-    """Call a plain function whose result is not used. Raise TypeError if its body has not run."""
+def _call_to_end(function: Callable[..., object], *args: object) -> object:
+    """Return the result of a plain function. Raise TypeError if its body has not run."""
     result = function(*args)
+    refuse_generator(result)
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError(
             "it returned a coroutine, which its thread cannot run. Write a plain `def`. If "
             "`restore` is an `async def`, its decorators need one, too"
         )
+    return result
 
 
 def _read_all(file: BinaryIO) -> bytes:

@@ -69,6 +69,7 @@ from raftify.errors import (
 )
 from raftify.errors.text import short_line
 from raftify.node.apply.applier import EMPTY_PROPOSAL
+from raftify.node.call_records import FAILURES
 from raftify.node.context import NodeContext
 from raftify.node.loop.clock import LeaderClock
 from raftify.node.loop.commit_broadcaster import CommitBroadcaster
@@ -509,7 +510,7 @@ def _refuse_undecodable(kind: type[AbstractLogEntry], batch: list[Proposal]) -> 
         try:
             if (data := data_for_apply(entry)) is not None:
                 kind.decode(data)
-        except Exception as error:  # noqa: BLE001 - passed to the caller
+        except FAILURES as error:
             text = f"the leader cannot decode the proposal: {type(error).__name__}: {error}"
             _fail(future, UnsupportedCommand(short_line(text)))
 
