@@ -333,7 +333,7 @@ class HealthMonitor:
             self._call_faults[name] = text, now
         for name, (text, found) in self._call_faults.items():
             if now - found < _KEEP_SECONDS:
-                problem = self._own(ProblemKind.STATE_MACHINE, text)
+                problem = self._own(ProblemKind.METHOD, text)
                 yield replace(problem, name=name, is_warning=True)
 
     def _problems_of_cluster(self, now: float) -> Iterator[tuple[Problem, float]]:

@@ -32,9 +32,10 @@ class ProblemKind(StrEnum):
     #: The leader gets no response from the member `Problem.node_id`.
     SILENT_MEMBER = "silent member"
     EVENT_LOOP = "event loop"
-    #: A call of the state machine does not return, or the state is not usable. As a warning: the
-    #: method or callback `Problem.name` has failed or was slow.
+    #: A call of the state machine does not return, or the state is not usable.
     STATE_MACHINE = "state machine"
+    #: The method or callback `Problem.name` has recently failed or was slow. The node still works.
+    METHOD = "method"
     DISK = "disk"
     STORAGE_QUOTA = "storage quota"
     #: Most links of one member are slow or lose messages.

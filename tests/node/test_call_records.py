@@ -103,7 +103,9 @@ async def warning_for(cluster: SimulatedCluster, node: SimulatedNode, name: str)
 
     await cluster.until(lambda: bool(found()), timeout=10)
     (problem,) = found()
-    assert (problem.kind, problem.is_warning) == (ProblemKind.STATE_MACHINE, True)
+    assert (problem.kind, problem.is_warning) == (ProblemKind.METHOD, True)
+    # That kind would make `status` and `can-stop` treat the node as blocked.
+    assert ProblemKind.STATE_MACHINE not in [each.kind for each in node.runtime.state.problems]
     assert name in problem.text
     assert name in [each.name for each in node.raft.inspect().problems]
     return problem
