@@ -77,6 +77,7 @@ from raftify.errors import (
     DeadlineExceeded,
     NodeRemoved,
     NodeStopped,
+    OutcomeUnknown,
     RaftifyError,
     StateMachineError,
     StorageError,
@@ -780,6 +781,12 @@ class RaftNode(Generic[Machine_co]):
 
     def _on_restored(self, snapshot: Snapshot) -> None:
         self.state.applied = snapshot.metadata.index
+        problem = (
+            f"{self.state.label} lost leadership, and has received a snapshot instead of the "
+            "entry; it may have taken effect"
+        )
+        waiters = self._requests.proposals
+        waiters.fail_up_to(self.state.applied, partial(OutcomeUnknown, problem))
         self._hash_check.on_restored()
         self.state.notify()
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from raftify.errors import NodeStopped, OutcomeUnknown
+from raftify.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally
 from tests.support.simulation import follower, simulated
@@ -165,3 +165,27 @@ async def test_an_entry_without_a_quorum_delays_a_stop_by_one_election_timeout_a
     assert cluster.now - began < 2 * cluster.config.election_timeout
     with pytest.raises(NodeStopped):
         await proposal
+
+
+@simulated(snapshot_entries=10, snapshot_keep_entries=1, snapshot_keep_bytes=1)
+async def test_a_write_fails_at_once_if_a_snapshot_replaces_its_entry(
+    cluster: SimulatedCluster,
+) -> None:
+    """The snapshot raises the commit index of the former leader, which never applies the entry."""
+    old = await cluster.leader()
+    await cluster.wait_applied()
+    others = [node for node in cluster.running() if node is not old]
+    last_index = old.runtime.context.raw.last_index
+    cluster.network.isolate(old.name)
+    write = asyncio.create_task(old.raft.propose(b"a", timeout=60))
+    await cluster.until(lambda: old.runtime.context.raw.last_index > last_index)
+    old.pause()
+    await cluster.until(lambda: any(node.leads for node in others))
+    for _ in range(60):
+        await others[0].raft.propose(b"b")
+    await cluster.until(lambda: all(n.runtime.storage.first_index() > 30 for n in others))
+    cluster.network.heal()
+    old.resume()
+    with pytest.raises(OutcomeUnknown) as raised:
+        await write
+    assert not isinstance(raised.value, DeadlineExceeded)

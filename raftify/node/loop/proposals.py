@@ -54,7 +54,7 @@ from operator import itemgetter
 from typing import Final, Generic, TypeVar
 
 from raftify.core.raw_node import RawNode
-from raftify.core.types import INVALID_INDEX, Entry, EntryType, Role
+from raftify.core.types import Entry, EntryType, Role
 from raftify.errors import (
     DeadlineExceeded,
     NodeStopped,
@@ -413,12 +413,18 @@ class EntryWaiters(Generic[T]):
         return None
 
     def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
-        self.fail_after(INVALID_INDEX, make_error)
+        self._fail([*self._waiters], make_error)
 
     def fail_after(self, index: int, make_error: Callable[[], RaftifyError]) -> None:
         """Fail the futures of the entries after `index`."""
-        for later in [each for each in self._waiters if each > index]:
-            _, future, _ = self._waiters.pop(later)
+        self._fail([each for each in self._waiters if each > index], make_error)
+
+    def fail_up_to(self, index: int, make_error: Callable[[], RaftifyError]) -> None:
+        self._fail([each for each in self._waiters if each <= index], make_error)
+
+    def _fail(self, indexes: list[int], make_error: Callable[[], RaftifyError]) -> None:
+        for index in indexes:
+            _, future, _ = self._waiters.pop(index)
             if not future.done():
                 future.set_exception(make_error())
 
