@@ -20,9 +20,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import partial
 from logging.handlers import QueueListener
 from queue import Full, Queue
-from typing import Any, Final
+from typing import Any, Final, TextIO
 
 from raftify.errors.text import printable
 
@@ -99,19 +100,19 @@ class _Handler(logging.StreamHandler):  # type: ignore[type-arg]  # of standard 
 
 
 class _QueuedStream(QueueListener):
-    """The stream of a handler, in place of standard error. It drops lines if its queue is full.
+    """The stream of a handler, in place of `file`. It drops lines if its queue is full.
 
     A `QueueHandler` in front of that handler would not be sufficient. A blocked write would hold
-    the locks of the handler and of `sys.stderr`, and Python waits for both at its exit.
+    the locks of the handler and of `file`, and Python waits for both at its exit.
     """
 
     queue: Queue[str]
 
-    def __init__(self) -> None:
+    def __init__(self, file: TextIO) -> None:
         super().__init__(Queue(_MAX_LINES))
-        self._file = sys.stderr
-        with suppress(OSError):  # `sys.stderr` may be no file
-            self._file = os.fdopen(sys.stderr.fileno(), "w", errors="replace", closefd=False)
+        self._file = file
+        with suppress(OSError):  # it may have no descriptor
+            self._file = os.fdopen(file.fileno(), "w", errors="replace", closefd=False)
         # Each counter has one writer, so they need no lock.
         self._dropped = 0
         self._reported = 0
@@ -124,13 +125,13 @@ class _QueuedStream(QueueListener):
             self._dropped += 1
 
     def handle(self, record: Any) -> None:
-        with suppress(OSError, ValueError):  # standard error is closed, or its disk is full
+        with suppress(OSError, ValueError):  # the file is closed, or its disk is full
             self._file.write(record)
             self._file.flush()
         count = self._dropped - self._reported
         if count and self.queue.qsize() < _MAX_LINES // 2:  # the report needs room, too
             self._reported += count
-            logging.getLogger("raftify").error("dropped %d log lines: stderr was not read", count)
+            logging.getLogger("raftify").error("dropped %d log lines: the log was not read", count)
 
     def wait_until_written(self) -> bool:
         with self.queue.all_tasks_done:
@@ -138,10 +139,13 @@ class _QueuedStream(QueueListener):
 
 
 def queue_logs() -> None:
-    """Let no handler of the root logger wait for standard error, also if the user has added it."""
+    """Let no handler of the root logger wait for standard error or output, also the user's."""
     for handler in logging.root.handlers:
-        if isinstance(handler, logging.StreamHandler) and handler.stream is sys.stderr:
-            handler.setStream(_QueuedStream())
+        file = getattr(handler, "stream", None)
+        if isinstance(handler, logging.StreamHandler) and file in (sys.stderr, sys.stdout):
+            handler.setStream(_QueuedStream(handler.stream))
+            if sys.platform != "win32":  # a forked process does not have the thread
+                os.register_at_fork(after_in_child=partial(setattr, handler, "stream", file))
     atexit.register(flush_logs)
 
 

@@ -42,6 +42,10 @@ def own_handler() -> None:
     logging.basicConfig()
 
 
+def handler_for_stdout() -> None:
+    logging.basicConfig(stream=sys.stdout)
+
+
 @pytest.fixture
 def pipe() -> Iterator[Pipe]:
     read_end, write_end = os.pipe()
@@ -50,11 +54,16 @@ def pipe() -> Iterator[Pipe]:
 
 
 @asynccontextmanager
-async def python(stderr: BinaryIO, *arguments: str, cwd: Path = TOP) -> AsyncIterator[Process]:
+async def python(
+    stderr: BinaryIO,
+    *arguments: str,
+    cwd: Path = TOP,
+    stdout: BinaryIO | int = asyncio.subprocess.PIPE,
+) -> AsyncIterator[Process]:
     """Run a new interpreter, and not a fork: its exit is part of the tests."""
     process = await asyncio.create_subprocess_exec(
         sys.executable, *arguments, cwd=cwd, stderr=stderr,
-        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE,
+        stdin=asyncio.subprocess.PIPE, stdout=stdout,
     )  # fmt: skip
     stderr.close()
     try:
@@ -74,6 +83,16 @@ async def test_serve_answers_and_stops(pipe: Pipe, tmp_path: Path, option: str) 
     address = free_address()
     async with python(pipe[1], *serve(address, tmp_path), option) as server:
         await read_until(server, address)
+        async with create_client(address, timeout=20) as client:
+            assert await client.propose(b"a") == b"a"
+        server.terminate()
+        assert await server.wait() == 0
+
+
+async def test_a_handler_can_write_to_standard_output(pipe: Pipe, tmp_path: Path) -> None:
+    address = free_address()
+    option = f"--setup={__name__}:handler_for_stdout"
+    async with python(pipe[1], *serve(address, tmp_path), option, stdout=pipe[1]) as server:
         async with create_client(address, timeout=20) as client:
             assert await client.propose(b"a") == b"a"
         server.terminate()
@@ -116,3 +135,23 @@ async def test_the_program_of_the_manual(pipe: Pipe, tmp_path: Path) -> None:
     async with python(pipe[1], "-c", text + flood, cwd=tmp_path) as process:
         assert await process.wait() == 0
     assert pipe[0].readline() == b"INFO:root:" + b"." * 100 + b"\n"
+
+
+_FORKS = """
+import logging, os
+from raftify.errors.logs import configure_logs, queue_logs
+
+configure_logs("INFO", as_json=False)
+queue_logs()
+if not os.fork():
+    logging.error("line of the child")
+    os._exit(0)
+os.wait()
+"""
+
+
+async def test_a_forked_process_writes_its_lines(pipe: Pipe) -> None:
+    reader, writer = pipe
+    async with python(writer, "-c", _FORKS) as process:
+        assert await process.wait() == 0
+    assert b"line of the child" in reader.read()
