@@ -12,7 +12,7 @@ from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
-from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
+from grpc._cython import cygrpc  # type: ignore[attr-defined, unused-ignore]  # it has no stub
 
 from raftify import Config
 from raftify.concurrency.tasks import settle
