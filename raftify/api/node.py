@@ -40,7 +40,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import secrets
 import time
 from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
@@ -664,24 +663,22 @@ class RaftNode(Generic[Machine_co]):
     async def _finish_proposals(self, tasks: Collection[asyncio.Task[None]]) -> None:
         """Append no further proposal, and wait until the appended ones have their results.
 
-        Only committed entries get the full time, because a leader may have lost its quorum.
+        The wait ends if no entry is applied for an election timeout. Then the leader has lost its
+        quorum, or the disk or the state machine is stuck.
         """
-        waiters = self._requests.proposals
+        state, waiters = self.state, self._requests.proposals
         self._requests.is_stopping = True
         deadline = Deadline(self.config.shutdown_timeout)
-        problem = (
-            f"{self.state.label} stops before the entry is committed; it may still take effect"
-        )
 
-        def is_over() -> bool:
-            return not waiters or any(task.done() for task in tasks)
+        def has_news(applied: int) -> bool:
+            return state.applied > applied or not waiters or any(task.done() for task in tasks)
 
-        for limit in (self.config.election_timeout, math.inf):
-            with suppress(DeadlineExceeded):
-                timeout = min(limit, deadline.remaining())
-                await self.state.wait_until(is_over, timeout=timeout, what="the last results")
-            self._raise_failure(task for task in tasks if task.done())
-            waiters.fail_after(self.state.committed, partial(NodeStopped, problem))
+        with suppress(DeadlineExceeded):
+            while waiters and not any(task.done() for task in tasks) and deadline.remaining() > 0:
+                timeout = min(self.config.election_timeout, deadline.remaining())
+                condition = partial(has_news, state.applied)
+                await state.wait_until(condition, timeout=timeout, what="the last results")
+        self._raise_failure(task for task in tasks if task.done())
 
     async def _finish_writes(self, storage_task: asyncio.Task[None]) -> None:
         """Wait until the storage thread has written all queued batches."""

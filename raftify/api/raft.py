@@ -472,9 +472,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         trips and at most two election timeouts, or longer if all disks are slow. Without a suitable
         voter it makes no transfer. A candidate first waits for the result of its election, for at
         most one election timeout. From this call on, the node accepts no leader transfer.
-        The proposals that it has appended get their results, if they are committed within an
-        election timeout and applied within `Config.shutdown_timeout`. Other pending calls fail with
-        NodeStopped. The node then takes a snapshot for its next start, within the same limit.
+        The proposals that it has appended get their results, unless it applies no entry for an
+        election timeout, or needs more than `Config.shutdown_timeout`. Other pending calls fail
+        with NodeStopped. The node then takes a snapshot for its next start, within the same limit.
         Returns when the port, the threads and the storage are released. Cancelling this call does
         not prevent the stop.
 

@@ -72,10 +72,8 @@ async def test_results_are_returned_before_the_whole_batch_is_applied(tmp_path: 
         tasks = [asyncio.create_task(node.raft.propose(f"moment{i}".encode())) for i in range(100)]
         await tasks[0]
         assert not tasks[-1].done()
-        # A stop applies entries for one election timeout, and leaves the rest for the next start.
-        await cluster.stop(node)
-        assert len(node.machine.order) < 100
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cluster.stop(node)  # it waits while results arrive, also beyond an election timeout
+        assert len(await asyncio.gather(*tasks)) == 100
         again = cluster.restart(node)
         await again.raft.read_index()
         assert len(again.machine.order) == 100

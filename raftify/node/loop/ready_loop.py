@@ -42,6 +42,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from raftify.core.raw_node import RawNode
@@ -141,6 +142,9 @@ class ReadyLoop:
         self._election_timeout = context.config.election_timeout
         #: After a lost leadership: when the callers of uncommitted entries get OutcomeUnknown.
         self._unknown_time: float | None = None
+        #: The applied index, and the time since which proposals have waited for a higher one.
+        self._applied = 0
+        self._applied_time = 0.0
         self._next_warning = 0.0
         #: The first log of the cluster that this new node belongs to, until it is stored. That
         #: happens at the first vote request, append or heartbeat. Until then this node stays new,
@@ -161,6 +165,7 @@ class ReadyLoop:
             self._step_messages()
         if self._unknown_time is not None:
             self._check_uncommitted(self._unknown_time)
+        self._check_progress()
         if self._queue.calls:
             self._run_calls()
         self._requests.process()
@@ -474,6 +479,25 @@ class ReadyLoop:
             self._unknown_time = asyncio.get_running_loop().time() + self._election_timeout
         else:
             self._fail_uncommitted()
+        self._check_progress()
+
+    def _check_progress(self) -> None:
+        """Fail the proposals of a former leader that has applied no entry for an election timeout.
+
+        Its disk or its state machine is stuck, which may be why it no longer leads. A session can
+        get the result from the new leader instead.
+        """
+        state, proposals = self._state, self._requests.proposals
+        now = asyncio.get_running_loop().time()
+        if state.applied != self._applied or not proposals:
+            self._applied = state.applied
+            self._applied_time = now
+        elif not state.is_leader and now - self._applied_time >= self._election_timeout:
+            problem = (
+                f"{state.label} lost leadership, and has applied no entry for an election timeout; "
+                "the entry may still take effect"
+            )
+            proposals.fail_all(partial(OutcomeUnknown, problem))
 
     def _check_uncommitted(self, unknown_time: float) -> None:
         # If this node leads again, its new entries can get the indexes of those that still wait.
