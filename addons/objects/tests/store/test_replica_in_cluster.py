@@ -564,8 +564,8 @@ async def test_a_long_digest_delays_the_next_one_but_no_write(cluster: Cluster) 
     await node.call(partial(write, changes=Changes({b"a": b"1"})))
     await asyncio.sleep(20)  # virtual time
     node.unstall()
-    await cluster.until(lambda: len(starts) == 2, timeout=200)
-    assert starts[1] - starts[0] > 120
+    await cluster.until(lambda: len(starts) == 2, timeout=300)
+    assert starts[1] - starts[0] > 220
 
 
 @simulated(1, machine=lambda: Replica(None))
