@@ -52,7 +52,7 @@ class Ready:
     number: int = 0
     #: The leader and this node's role, if one of them changed. Not persisted.
     ss: SoftState | None = None
-    #: Term, vote and commit index, if one of them changed.
+    #: Term, vote and commit index, if one of them changed or `entries` has a membership change.
     hs: HardState | None = None
     #: Confirmed reads. Each one may be served when its index is applied.
     read_states: list[ReadState] = field(default_factory=list)

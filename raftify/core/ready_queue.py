@@ -153,6 +153,10 @@ class ReadyQueue:
             last = unstable.entries[-1]
             record.first_index = unstable.offset
             record.last_entry = (last.index, last.term)
+            if any(entry.entry_type for entry in ready.entries):
+                # The commit of the previous change must be synced with this one. Otherwise the
+                # node could restart two configurations behind its log, and be elected there.
+                ready.hs = self._core.hard_state()
 
     def _can_send_immediately(self) -> bool:
         """Return True if messages may be sent before the data is synced (thesis section 10.2.1).

@@ -11,6 +11,7 @@ from raftify.core.types import (
     Snapshot,
     SnapshotMetadata,
 )
+from tests.core.changes import ADD, conf_change
 from tests.core.network import (
     acknowledge_append,
     make_leader,
@@ -74,3 +75,27 @@ def test_a_leader_elected_during_a_ready_sends_nothing_before_its_term_is_persis
     assert ready.hs == HardState(term=3, vote=1, commit=2)
     assert ready.messages == []
     assert [message.msg_type for message in ready.persisted_messages] == [MessageType.APPEND]
+
+
+def test_a_membership_change_is_written_with_the_commit_of_the_previous_one() -> None:
+    """A sole voter gets its commit index in `LightReady`, which a driver need not write.
+
+    After a crash with two changes in its log, this node was the sole voter again. It elected itself
+    in a term in which the other two voters had a leader.
+    """
+    storage = initial_storage([1])
+    raw = new_raw_node(storage)
+    make_leader(raw)
+    raw.advance_apply()
+    raw.propose_conf_change(b"", conf_change(ADD, 2))
+    first = raw.ready()
+    storage.append(first.entries)
+    index = first.entries[0].index
+    assert raw.advance(first).commit_index == index
+    raw.apply_conf_change(conf_change(ADD, 2))
+    raw.advance_apply()
+
+    raw.propose_conf_change(b"", conf_change(ADD, 3))
+    second = raw.ready()
+    assert second.must_sync
+    assert second.hs == HardState(raw.term, vote=1, commit=index)
