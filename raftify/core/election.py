@@ -63,16 +63,11 @@ def _in_lease(core: RaftCore) -> bool:
 
 
 def _respond_to_lower_term(core: RaftCore, message: Message) -> None:
-    if message.msg_type is MessageType.REQUEST_PRE_VOTE:
+    if message.msg_type in _VOTE_REQUESTS:
         # The sender may have a more complete log. With this node's term, it can win an election.
-        core.send(
-            Message(
-                MessageType.REQUEST_PRE_VOTE_RESPONSE,
-                to=message.from_,
-                term=core.term,
-                reject=True,
-            )
-        )
+        # It may have no other way to learn the term: this node may not know that it is a voter.
+        response = _RESPONSES[message.msg_type]
+        core.send(Message(response, to=message.from_, term=core.term, reject=True))
     elif message.msg_type in (MessageType.HEARTBEAT, MessageType.APPEND) and (
         core.check_quorum or core.pre_vote or core.leader_id == INVALID_ID
     ):

@@ -221,6 +221,7 @@ def test_other_messages_with_a_lower_term_are_dropped() -> None:
             MessageType.HEARTBEAT,
             MessageType.APPEND,
             MessageType.REQUEST_PRE_VOTE,
+            MessageType.REQUEST_VOTE,
         ):
             raw.raft.step(Message(kind, from_=2, term=3))
     assert take_messages(raw) == []

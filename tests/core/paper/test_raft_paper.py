@@ -52,7 +52,9 @@ def test_a_stale_term_is_rejected() -> None:
         Message(MessageType.APPEND, from_=3, term=4, index=1, log_term=1, entries=entries((2, 4)))
     )
     raw.step(Message(MessageType.REQUEST_VOTE, from_=3, term=4, index=9, log_term=4))
-    assert take_messages(raw) == []
+    [response] = take_messages(raw)
+    assert response.msg_type is MessageType.REQUEST_VOTE_RESPONSE
+    assert (response.to, response.term, response.reject) == (3, 5, True)
     assert raw.raft.raft_log.last_index() == 1
     assert (raw.raft.leader_id, raw.raft.vote) == (2, 0)
 
