@@ -13,8 +13,8 @@ Example: a caller replaces voter 3 by the new node 4.
 3. It checks and proposes the rest of the change. If that removes the leader's own vote, it first
    tries to transfer its leadership. If that succeeds, the call fails with the reason
    CHANGE_INTERRUPTED (without step 1: NotLeader), and the caller repeats it at the new leader.
-4. It returns when the new membership is on its disk. Because voter 3 is removed, it also waits
-   until a majority of the remaining voters has persisted the change (`VoterRemoval`).
+4. It returns when the new membership is on its disk. It also waits until a majority of the new
+   voters has persisted the change (`VoterRemoval`).
 
 Four other calls append an internal command, which changes `Membership` but no role:
 
@@ -127,8 +127,8 @@ class MembershipChanger:
         """See `NodeApi.change_config`.
 
         New voters are first added as learners, and promoted when they have caught up. Returns when
-        the change is applied and, if it removed a vote, a majority of the remaining voters has
-        persisted it (see `VoterRemoval`).
+        the change is applied, and a majority of the new voters has persisted it (see
+        `VoterRemoval`).
         """
         deadline = Deadline(timeout)
         if not force and self._state.is_leader:
@@ -211,7 +211,7 @@ class MembershipChanger:
             await self._removal.transfer_leadership(change, before, timeout=deadline.remaining())
         after = await self._executor.submit(propose, deadline.remaining())
         await self._removal.wait_until_quorum_persisted(
-            change, after, timeout=deadline.remaining(), force=force
+            after, timeout=deadline.remaining(), force=force
         )
         return after
 

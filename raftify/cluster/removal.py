@@ -1,4 +1,4 @@
-"""VoterRemoval: the steps of a leader before and after a change that removes voters.
+"""VoterRemoval: the steps of a leader before it removes a voter, and after each change.
 
 An operator shuts a removed voter down as soon as the call returns. That must not stop the cluster
 (etcd-io/etcd#10563). Example: of the voters 1 and 2, leader 1 removes itself. It commits the change
@@ -10,12 +10,14 @@ that prevent this:
   If that succeeds, this node proposes nothing. The call fails, and the caller repeats it at the new
   leader. If the transfer fails, or if the leader has tried one recently, it proposes the change
   itself.
-- After the change, the call waits until a majority of the new voters has persisted the new
-  membership. It skips this wait if the change only adds voters, or if the result is a joint
-  configuration. The followers report their progress as the commit index in their responses, so the
-  leader sends heartbeats at each tick. If this node loses its leadership meanwhile and is still a
-  member, it asks the new leader to wait. A node that was removed itself waits until the members
-  have confirmed its removal. If the wait fails, the call raises, but the change remains applied.
+- After each change, the call waits until a majority of the new voters has persisted the new
+  membership. The followers report their progress as the commit index in their responses, so the
+  leader sends heartbeats. If this node loses its leadership meanwhile and is still a member, it
+  asks the new leader to wait. A node that was removed itself waits until the members have confirmed
+  its removal. If the wait fails, the call raises, but the change remains applied.
+
+A change that only adds voters needs this wait, too. Example: the voters 1 and 2 add voter 3, and
+only leader 1 knows that the change is committed. If node 1 is lost, node 2 still needs its vote.
 
 `check_not_removed` is the other side of that confirmation: it rejects the handshake of a removed
 node with NodeRemoved. That node stops when more than half of the other voters have rejected it. One
@@ -25,9 +27,9 @@ majority has persisted the removal. See `PeerHandlers.report_rejected`.
 Invariants:
 
 - Each configuration change returns only after the new membership is on this node's disk.
-- The wait for a majority follows each change that does more than add voters, so also a demotion or
-  a change of learners. It is skipped while the configuration is joint, because the removed voter is
-  still a member then, and with `force` if no majority is active.
+- The wait for a majority follows each change: until a voter knows of the commit, it needs the old
+  majority. It is skipped while the configuration is joint, because the removed voter is still a
+  member then, and with `force` if no majority is active.
 - This node sends NodeRemoved only if the removal is on its own disk.
 """
 
@@ -38,7 +40,7 @@ from typing import Final
 
 from raftify.cluster.checks import normalize_conf_change, voters_after
 from raftify.concurrency.tasks import Deadline
-from raftify.core.types import ConfChangeType, ConfChangeV2
+from raftify.core.types import ConfChangeV2
 from raftify.errors import (
     DeadlineExceeded,
     NodeRemoved,
@@ -55,13 +57,13 @@ from raftify.peers import Membership
 from raftify.transport.interface import NodeApi
 
 _ADVICE: Final = (
-    "keep the removed node running, because the others may still need its vote; it stops when they "
-    "have confirmed its removal. Then repeat the call"
+    "keep all former voters running, because the others may still need their votes; a removed node "
+    "stops when they have confirmed its removal. Then repeat the call"
 )
 
 
 class VoterRemoval:
-    """Ensures that a removed voter can be shut down when the membership change returns."""
+    """Ensures that the majority of the former voters is not needed after a change returns."""
 
     def __init__(
         self, context: NodeContext, leader_transfer: LeaderTransfer, leader: LeaderClient
@@ -99,27 +101,18 @@ class VoterRemoval:
         await self._leader_transfer.transfer_unless_recent(timeout=timeout, among=among)
 
     async def wait_until_quorum_persisted(
-        self,
-        change: ConfChangeV2,
-        after: Membership,
-        *,
-        timeout: float,
-        force: bool,
+        self, after: Membership, *, timeout: float, force: bool
     ) -> None:
         """Wait until `after` is on this node's disk, and then on the disks of a majority of voters.
 
         If a voter is lost afterwards, another one still has the change and passes it on in an
         election.
 
-        The wait for a majority is skipped in two cases:
-
-        - `change` only adds voters. They may not be running yet.
-        - `after` is a joint configuration. A removed voter is still a member then.
-
-        In all other cases, the voters that `change` adds count like the other voters.
+        The wait for a majority is skipped if `after` is a joint configuration. A removed voter is
+        still a member then.
 
         Args:
-            after: the membership that contains `change`.
+            after: the membership that contains the change.
             force: do not wait for a majority while too few voters are active.
 
         Raises:
@@ -133,7 +126,7 @@ class VoterRemoval:
             timeout=timeout,
             what="the write of the new membership to this node's disk",
         )
-        if not _removes_voters(change) or after.conf_state.voters_outgoing:
+        if after.conf_state.voters_outgoing:
             return
 
         def is_settled() -> bool:
@@ -143,7 +136,7 @@ class VoterRemoval:
             remaining = deadline.remaining()
             if remaining <= 0:
                 raise DeadlineExceeded(
-                    "the change is applied, but a majority of the remaining voters has not "
+                    "the change is applied, but a majority of the new voters has not "
                     f"confirmed it: {_ADVICE}"
                 )
             with suppress(DeadlineExceeded):
@@ -188,7 +181,7 @@ class VoterRemoval:
             # Even if this request was rejected, the original change is applied.
             raise OutcomeUnknown(
                 f"{self._state.label} lost leadership after the change was applied, but "
-                f"before a majority of the remaining voters confirmed it: {_ADVICE} ({error})"
+                f"before a majority of the new voters confirmed it: {_ADVICE} ({error})"
             ) from error
 
     def is_persisted_by_quorum(self) -> bool:
@@ -242,13 +235,3 @@ def check_not_removed(node_id: int, state: NodeState, removal: VoterRemoval) -> 
             "which keeps the old data in a subdirectory. A blocked machine must be unblocked first",
             acked_by_quorum=removal.is_persisted_by_quorum(),
         )
-
-
-def _removes_voters(change: ConfChangeV2) -> bool:
-    """Return True if `change` may have removed a vote.
-
-    It removes a member, or makes it a learner, or it is the empty change, which leaves a joint
-    configuration.
-    """
-    singles = change.changes
-    return not singles or any(s.change_type is not ConfChangeType.ADD_NODE for s in singles)

@@ -348,15 +348,36 @@ async def test_the_confirmation_does_not_leave_the_joint_configuration_of_anothe
     cluster: SimulatedCluster,
 ) -> None:
     leader, (former, demoted, other) = await leader_and_followers(cluster)
-    change = one(LEARN, demoted.id)
-    after = await leader.raft.change_config(change)
+    after = await leader.raft.change_config(one(LEARN, demoted.id))
     joint = await leader.raft.change_config(
         add_learners=[other.id], transition=ConfChangeTransition.EXPLICIT
     )
     await cluster.wait_applied()
     # `former` acts as the leader that has made the demotion, and has lost its role since.
     with suppress(OutcomeUnknown):
-        await former.runtime._removal.wait_until_quorum_persisted(
-            change, after, timeout=2, force=False
-        )
+        await former.runtime._removal.wait_until_quorum_persisted(after, timeout=2, force=False)
     assert membership(leader).conf_state == joint.conf_state
+
+
+@pytest.mark.parametrize("voters", [1, 2])
+@simulated(0)
+async def test_new_voters_survive_the_loss_of_the_leader_when_the_call_has_returned(
+    cluster: SimulatedCluster, voters: int
+) -> None:
+    """The call returned when only the leader knew of the commit, so the others needed its vote."""
+    await cluster.start(voters, learners=3 - voters, first_leader=1)
+    leader, others = await leader_and_followers(cluster)
+    # Two new voters need a second entry, which leaves the joint configuration.
+    last_index = leader.runtime.context.raw.last_index + 3 - voters
+    call = asyncio.create_task(leader.raft.change_membership({1, 2, 3}, timeout=30))
+    await cluster.until(lambda: others[0].runtime.context.raw.last_index >= last_index)
+    for node in others:
+        cluster.network.cut(leader.name, node.name, both_ways=False)
+    await cluster.until(lambda: leader.runtime.state.durable_membership.index == last_index)
+    await asyncio.wait([call], timeout=0.5)
+    assert not call.done()
+
+    cluster.heal()
+    await call
+    leader.crash()
+    assert await others[0].raft.propose(b"a", timeout=30) == b"a:1"
