@@ -27,7 +27,7 @@ Invariants:
 
 - With `TlsConfig.node_name`, each sender also needs a member certificate. If the membership has a
   name for the sender, the certificate must have that name.
-- With `check_quorum`, a node that has a leader accepts no unknown sender except that leader.
+- A node that has a leader accepts no unknown sender except that leader.
 - An unknown sender needs no proof in two cases: this node's membership lists this node without a
   store id, or this node has no membership and `NodeState.expects_proof` is not set.
 - An accepted unknown sender can send Raft messages, but `identify` rejects its handshake.
@@ -252,11 +252,7 @@ class Authenticator:
         # id. So a node with a leader refuses all unknown senders except that leader. This cannot
         # cut the node off: its leader either sends it the newer membership, or has no quorum and
         # steps down because of `check_quorum`.
-        if (
-            self._context.config.raft_config.check_quorum
-            and self._has_leader()
-            and handshake.from_id != state.leader_id
-        ):
+        if self._has_leader() and handshake.from_id != state.leader_id:
             return False
         # A real member can prove this node's store id only after it has received that id. So the
         # proof is demanded only if the local state shows that the id was passed on. Without a

@@ -1036,7 +1036,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     async def campaign(self, *, timeout: float | None = None) -> None:
         """Start an election now, without waiting for the election timeout.
 
-        Returns when the campaign has started. It has no effect on a leader or a non-voter.
+        Returns when the campaign has started. It has no effect on a leader or a non-voter. Members
+        that still hear their leader do not vote; use `transfer_leader` to replace that one.
 
         Raises:
             DeadlineExceeded: not processed within `timeout` seconds. It may still happen.

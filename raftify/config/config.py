@@ -60,6 +60,11 @@ _ONLY_FOR_CORE: Final = {
         "leadership automatically"
     ),
 }
+#: Options of the core that a node needs, with the harm if they are off.
+_ALWAYS_ON: Final = {
+    "pre_vote": "a node that was cut off would depose the leader when it returns",
+    "check_quorum": "a leader that has missed a promotion could lead forever without a commit",
+}
 #: The two ways to give the secret to `Config.load`. `secret_file` is not a field of `Config`.
 _SECRET_KEYS: Final = ("secret", "secret_file")
 #: The limit of each numeric setting: the largest signed number with 64 bits.
@@ -82,7 +87,8 @@ class Config:
 
     Attributes:
         raft_config: options of the Raft algorithm, such as `election_tick`. Options that only a
-            direct user of `RawNode` can use are rejected, for example lease-based reads.
+            direct user of `RawNode` can use are rejected: for example lease-based reads, and False
+            for `pre_vote` or `check_quorum`.
         cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
             each other. Set it if several clusters run in one network. A client rejects the nodes of
             another cluster, unless it has the default name.
@@ -428,6 +434,11 @@ class Config:
             f"raft_config: {name} has no effect in a node, so remove it: {reason}"
             for name, reason in _ONLY_FOR_CORE.items()
             if getattr(settings, name)
+        ]
+        problems += [
+            f"raft_config: a node always has {name}, so remove that option: without it, {harm}"
+            for name, harm in _ALWAYS_ON.items()
+            if getattr(settings, name) is False
         ]
         if settings.read_only_option is ReadOnlyOption.LEASE_BASED:
             problems.append(

@@ -48,9 +48,10 @@ class RaftConfig:
             limits the reads that wait for the first commit of a new leader.
         check_quorum: a leader without contact to a quorum for one election timeout steps down
             (thesis section 6.2). Nodes that have a leader ignore vote requests (thesis section
-            4.2.3).
+            4.2.3). Without it, a leader that has missed a membership change can lead forever
+            without a commit. A node refuses False.
         pre_vote: hold a pre-vote before increasing the term (thesis section 9.6). Without it, a
-            node that returns can depose the leader.
+            node that returns can depose the leader. A node refuses False.
         min_election_tick, max_election_tick: the randomized election timeout is in
             [min_election_tick, max_election_tick). 0 means `election_tick` for the minimum, and
             twice that for the maximum.

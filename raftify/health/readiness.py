@@ -114,8 +114,8 @@ class Readiness:
         state, now = self._state, asyncio.get_running_loop().time()
         if not state.leader_id:
             return f"the node waits for {state.waiting_for or 'an election'}"
-        # A known leader is not sufficient. A learner keeps the id of a lost leader, and without
-        # `check_quorum` a leader remains leader after it has lost its quorum.
+        # A known leader is not sufficient. A learner keeps the id of a lost leader, and a leader
+        # notices the loss of its quorum only at its next check.
         if state.is_leader:
             other, silence = "a majority", self._metrics.last_quorum_contact(now)
         else:

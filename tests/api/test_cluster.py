@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from raftify.api.raft import Raft
-from raftify.core.config import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     AddressInUse,
@@ -180,10 +179,12 @@ async def test_a_learner_is_promoted(tmp_path: Path) -> None:
 
 
 async def test_campaign(tmp_path: Path) -> None:
-    settings = RaftConfig(election_tick=10, heartbeat_tick=2, check_quorum=False, pre_vote=False)
-    async with LocalCluster(tmp_path, raft_config=settings) as cluster:
-        await cluster.grow_to(3)
+    async with LocalCluster(tmp_path) as cluster:
+        first_node = await cluster.grow_to(2)
         await cluster.wait_until_applied()
+        for node in cluster.nodes.values():
+            node.raft.runtime_config.elect = False
+        await first_node.raft.step_down()
         await cluster.nodes[2].raft.campaign()
         state = cluster.nodes[2].raft._node.state
         await state.wait_until(lambda: state.is_leader, timeout=10, what="winning")

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
 from raftify.cluster.own_membership import OwnMembership
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.config import Config
-from raftify.core.config import RaftConfig
 from raftify.core.types import Message
 from raftify.peers import Membership, Peer, Peers
-from raftify.testing.fault_injection.kv_store import Store
-from raftify.testing.simulation import SimulatedCluster, simulate
 
 
 class RecordingTransport:
@@ -75,23 +69,3 @@ def test_the_store_id_is_announced_to_every_member_repeatedly() -> None:
     for _ in range(Config().raft_config.election_tick - 1):
         monitor.on_tick()
     assert [message.to for message in transport.sent] == [2, 3, 2, 3]
-
-
-@pytest.mark.slow
-def test_a_node_without_contact_to_the_leader_does_not_depose_it() -> None:
-    """Without pre-votes, the node's term increases with each campaign, and the others ignore it.
-    After it has found the leader, its probe must not have this term."""
-
-    async def scenario(cluster: SimulatedCluster) -> None:
-        await cluster.start(3)
-        leader = await cluster.leader()
-        isolated = next(node for node in cluster.nodes.values() if node is not leader)
-        term = leader.runtime.state.term
-        cluster.network.cut(leader.name, isolated.name)
-        await asyncio.sleep(60)
-        assert isolated.runtime.state.term > term + 3
-        assert leader.runtime.state.is_leader
-        assert leader.runtime.state.term == term
-
-    config = Config(raft_config=RaftConfig(pre_vote=False, heartbeat_tick=3))
-    simulate(scenario, machine=Store, config=config, timeout=120)

@@ -19,7 +19,7 @@ log_dir = "/var/lib/orders"
 [raft_config]
 election_tick = 20
 heartbeat_tick = 2
-pre_vote = false
+batch_append = true
 read_only_option = "safe"
 
 [[initial_peers]]
@@ -55,7 +55,7 @@ def test_file(tmp_path: Path) -> None:
         raft_config=RaftConfig(
             election_tick=20,
             heartbeat_tick=2,
-            pre_vote=False,
+            batch_append=True,
             read_only_option=ReadOnlyOption.SAFE,
         ),
         initial_peers=Peers(
@@ -153,6 +153,8 @@ def test_all_problems_are_reported_together(tmp_path: Path) -> None:
         ('[raft_config]\nread_only_option = "lease_based"', "read_only_option"),
         ("[raft_config]\nmax_apply_unpersisted_log_limit = 9", "no effect.*transfers its leader"),
         ("[raft_config]\ndisable_proposal_forwarding = true", "forwarding has no effect"),
+        ("[raft_config]\npre_vote = false", "always has pre_vote"),
+        ("[raft_config]\ncheck_quorum = false", "always has check_quorum"),
         ("[raft_config]\napplied = 5", "applied has no effect"),
         ("a = ", "is not valid TOML"),
     ],

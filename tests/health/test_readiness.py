@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from benchmarks.node import Counter
-from raftify import Config, RaftConfig
 from raftify.errors import Overloaded
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from raftify.transport.interface import Health
@@ -43,9 +42,7 @@ def test_an_isolated_node_is_alive_but_not_ready(role: int) -> None:
         await asyncio.sleep(6)
         assert await health(node) == HEALTHY
 
-    simulate(
-        scenario, machine=Counter, seed=1, config=Config(raft_config=RaftConfig(check_quorum=False))
-    )
+    simulate(scenario, machine=Counter, seed=1)
 
 
 def test_a_follower_under_load_is_ready_until_its_disk_stalls() -> None:

@@ -171,7 +171,6 @@ async def test_proposals_beyond_the_queue_limit_are_rejected(cluster: SimulatedC
 SMALL_LIMITS = RaftConfig(
     election_tick=10,
     heartbeat_tick=2,
-    check_quorum=False,
     max_size_per_msg=10_000,
     max_uncommitted_size=100_000,
 )
@@ -181,6 +180,7 @@ SMALL_LIMITS = RaftConfig(
 async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluster) -> None:
     """Bug 59: it rejects proposals after a limit. After the partition, all entries are accepted."""
     leader = await cluster.leader()
+    leader.raft.runtime_config.tick = False  # it does not notice that it has no quorum
     cluster.network.isolate(leader.name)
     last = leader.runtime.storage.last_index()
     outcomes = []
@@ -191,6 +191,7 @@ async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluste
         Overloaded.__name__, DeadlineExceeded.__name__, NoLeader.__name__
     }  # fmt: skip
     assert leader.runtime.storage.last_index() - last <= 100_000 // 5000 + 1
+    leader.raft.runtime_config.tick = True
     cluster.network.heal()
     await asyncio.sleep(5)
     await cluster.wait_applied()

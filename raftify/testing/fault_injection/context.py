@@ -109,14 +109,11 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         (0, 0), (0, 0), (0, 3 * election_tick), (election_tick + 3, 0),
     ])  # fmt: skip
     max_size_per_msg = pick([0, 300, 4096, MIB])
-    check_quorum = random.random() < 0.8
     raft = RaftConfig(
         election_tick=election_tick,
         heartbeat_tick=heartbeat_tick,
         min_election_tick=min_election_tick,
         max_election_tick=max_election_tick,
-        pre_vote=random.random() < 0.8,
-        check_quorum=check_quorum,
         max_size_per_msg=max_size_per_msg,
         max_inflight_msgs=pick([1, 2, 8, 256]),
         max_uncommitted_size=max(max_size_per_msg, pick([1000, 64 * MIB])),

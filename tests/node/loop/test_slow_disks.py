@@ -34,21 +34,18 @@ async def test_the_leader_stays_and_calls_succeed(
     assert leader.leads
 
 
-@pytest.mark.parametrize(("seconds", "pre_vote"), [(2, True), (3, True), (2, False)])
+@pytest.mark.parametrize("seconds", [2, 3])
 @simulated(0)
-async def test_a_crashed_leader_is_replaced(
-    cluster: SimulatedCluster, seconds: float, pre_vote: bool
-) -> None:
-    cluster.config = replace(cluster.config, raft_config=replace(FEW_HEARTBEATS, pre_vote=pre_vote))
+async def test_a_crashed_leader_is_replaced(cluster: SimulatedCluster, seconds: float) -> None:
+    cluster.config = replace(cluster.config, raft_config=FEW_HEARTBEATS)
     leader, *others = await cluster.start(3, first_leader=1)
     await cluster.wait_applied()
     for node in others:
         node.disk_latency = seconds
     term = leader.runtime.state.term
     leader.crash()
-    assert await others[0].raft.propose(b"a", timeout=20 if pre_vote else 60) == b"a:1"
-    if pre_vote:
-        assert others[0].runtime.state.term == term + 1
+    assert await others[0].raft.propose(b"a", timeout=20) == b"a:1"
+    assert others[0].runtime.state.term == term + 1
 
 
 @simulated(raft_config=FEW_HEARTBEATS)

@@ -184,7 +184,7 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
 
     The voter receives nothing from the leader, but can exchange messages with all other nodes. It
     campaigns, and must not be elected. A transfer to it must fail. This check needs at least three
-    voters, and `check_quorum` on all nodes (thesis section 6.2). Otherwise it counts as skipped.
+    voters. Otherwise it counts as skipped.
 
     Raises:
         CheckFailed: the leader or the term changed, or the transfer succeeded.
@@ -193,19 +193,11 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     await context.cluster.until(lambda: not any(map(_has_bad_link, context.running())))
     leader = await context.cluster.leader()
     voters = [context.cluster.nodes[i] for i in leader.runtime.state.membership.conf_state.voters]
-    configs = [context.cluster.config_of(node).raft_config for node in context.running()]
-    if len(voters) < 3 or not all(config.check_quorum for config in configs):
-        reason = "too few voters" if len(voters) < 3 else "nodes without check_quorum"
-        context.skipped[f"leader cannot reach a voter: {reason}"] += 1
+    if len(voters) < 3:
+        context.skipped["leader cannot reach a voter: too few voters"] += 1
         return
-    followers = [node for node in voters if node is not leader]
-    # With pre-vote the voter never increases its term, so a voter without it is the harder test.
-    without_pre_vote = [
-        node for node in followers if not context.cluster.config_of(node).raft_config.pre_vote
-    ]
-    voter = random.choice(without_pre_vote or followers)
-    kind = "without" if without_pre_vote else "with"
-    context.count_fault(f"leader cannot reach a voter {kind} pre-vote")
+    voter = random.choice([node for node in voters if node is not leader])
+    context.count_fault("leader cannot reach a voter")
     term = leader.runtime.state.term
     context.cluster.network.cut(leader.name, voter.name)
     try:

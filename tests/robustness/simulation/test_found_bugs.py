@@ -15,7 +15,6 @@ import pytest
 
 from raftify.api.peer_handlers import PeerHandlers
 from raftify.config import Config
-from raftify.core.config import RaftConfig
 from raftify.core.types import ConfState
 from raftify.errors import NodeRemoved, NodeStopped, RaftifyError
 from raftify.node.state import NodeState
@@ -264,27 +263,6 @@ def test_stop_callback_of_leader_task_is_always_completed(how: str) -> None:
         assert events == ["cleaned up", "stop", "stopped"]
 
     simulate(scenario, machine=Store, config=Config(), timeout=120)
-
-
-@simulated(0, machine=Store)
-async def test_candidate_without_pre_vote_rejoins_nodes_with_check_quorum(
-    cluster: SimulatedCluster,
-) -> None:
-    """Seed "short 7": after a rolling change of settings, one node had no pre-vote or check-quorum.
-
-    Its term increased while it was isolated. Afterwards the others ignored its vote requests, and
-    it did not respond to the leader.
-    """
-    nodes = await cluster.start(3)
-    leader = await cluster.leader()
-    node = next(node for node in nodes if node is not leader)
-    node.crash()
-    node.config = Config(raft_config=RaftConfig(pre_vote=False, check_quorum=False))
-    cluster.network.isolate(node.name)
-    node.start()
-    await cluster.until(lambda: node.runtime.state.term > leader.runtime.state.term + 1)
-    cluster.network.heal()
-    await cluster.converge()
 
 
 @simulated(0, machine=Store)

@@ -12,7 +12,6 @@ import pytest
 from raftify.api import join_leave
 from raftify.cluster import own_membership as membership_monitor
 from raftify.config import Config
-from raftify.core.config import RaftConfig
 from raftify.core.types import ConfState
 from raftify.peers import Membership, Peer
 from raftify.testing.errors import CheckFailed
@@ -134,14 +133,6 @@ def test_skipped_checks_of_leader_are_counted() -> None:
         "planned exit of the leader: too few voters",
         "leader cannot reach a voter: too few voters",
     ]
-    skipped.clear()
-
-    async def check_one(context: RunContext) -> None:
-        await check_leader_stays(context, Random(1))
-        skipped.extend(context.skipped)
-
-    run_scenario(3, 1, check_one, Config(raft_config=RaftConfig(check_quorum=False)))
-    assert skipped == ["leader cannot reach a voter: nodes without check_quorum"]
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -152,15 +143,12 @@ def test_exit_of_leader_without_transfer_is_found(seed: int) -> None:
 
 async def isolate_voter_from_leader(context: RunContext) -> None:
     await check_leader_stays(context, Random(1))
-    assert list(context.faults) == ["leader cannot reach a voter without pre-vote"]
-
-
-WITHOUT_PRE_VOTE = Config(raft_config=RaftConfig(check_quorum=True, pre_vote=False))
+    assert list(context.faults) == ["leader cannot reach a voter"]
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_leader_stays_although_it_cannot_reach_a_voter(seed: int) -> None:
-    run_scenario(3, seed, isolate_voter_from_leader, WITHOUT_PRE_VOTE)
+    run_scenario(3, seed, isolate_voter_from_leader)
 
 
 def test_message_that_deposes_leader_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +159,7 @@ def test_message_that_deposes_leader_is_found(monkeypatch: pytest.MonkeyPatch) -
         await isolate_voter_from_leader(context)
 
     with pytest.raises(CheckFailed, match="lost leadership because it could not reach"):
-        run_scenario(3, 0, scenario, WITHOUT_PRE_VOTE)
+        run_scenario(3, 0, scenario)
 
 
 @pytest.mark.parametrize("seed", range(3))
