@@ -118,8 +118,8 @@ bench: $(VENV)/.bench ## compare the speed with other systems
 
 # The release check and its parts
 
-RELEASE_PARTS = check-package check-versions check-tests check-operations mutants check-seeds \
-  check-chaos check-power check-files check-crashes check-attacks
+RELEASE_PARTS = check-package check-versions check-tests check-operations mutants check-model \
+  check-seeds check-chaos check-power check-files check-crashes check-attacks
 release-check: ## run `mutants` and each of the following parts, with logs in build/logs
 	@scripts/run_targets.sh $(RELEASE_PARTS)
 
@@ -136,6 +136,9 @@ check-tests: $(VENV)/.release ## the `release` tests
 
 check-operations: $(VENV)/.release ## the runbooks, the console and the files in deploy/
 	$(RUN) pytest tests/external/operations -m release --timeout 600 $(ARGS)
+
+check-model: $(VENV)/.test ## the model checker with all its scopes, for ten minutes
+	$(RUN) tests.core.model $(ARGS)
 
 check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=core SEEDS=1000

@@ -1,8 +1,8 @@
 """Test the fault runs and the tests of the promises: they must detect deliberate faults.
 
 The faults are in `scripts/mutation/faults/*.toml` (see `table`). Each is applied to a copy of the
-package. A seed finds a fault if its run fails with the fault and passes without it. A fault of
-the part `promises` names tests instead. Each must fail by an assertion, and pass without the fault.
+package. A seed finds a fault if its run fails with the fault and passes without it. A fault can
+name tests instead. Each must fail by an assertion, and pass without the fault.
 
 A change of the code changes what a seed does. If the recorded seed no longer finds its fault, the
 program searches for another one, and writes it into the table. Commit that change.

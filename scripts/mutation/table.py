@@ -10,6 +10,7 @@ An add-on has its own tables, and a `file` is relative to the package of its tab
 
 A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin`, `run` and
 `seed`, it has the first words of its `promise`, and a list of `tests`. Each of them must find it.
+A fault in `model.toml` has an `origin`, and the `tests` of the model checker that must find it.
 """
 
 from __future__ import annotations
@@ -164,7 +165,7 @@ class Distribution:
         edits = (item, *item.get("also", ()))
         return Fault(
             name=item["name"],
-            origin=item["promise" if "tests" in item else "origin"],
+            origin=item["promise" if "promise" in item else "origin"],
             distribution=self,
             part=part,
             run=item.get("run", ""),
@@ -178,12 +179,12 @@ class Distribution:
         return sorted({(fault.run, fault.seed) for fault in self.load() if fault.run})
 
     def locate(self, test: str) -> str:
-        """Return pytest's id of the test function with the name `test`.
+        """Return pytest's id of the test function with the name `test`, or of `name[case]`.
 
         Raises:
             InvalidFault: there is not exactly one such function.
         """
-        files = self._test_files.get(test, [])
+        files = self._test_files.get(test.partition("[")[0], [])
         if len(files) != 1:
             raise InvalidFault(f"{len(files)} files define {test} instead of one; adjust the name")
         return f"{files[0]}::{test}"

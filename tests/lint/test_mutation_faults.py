@@ -30,7 +30,7 @@ def promises(page: str) -> list[str]:
 
 def check_promises(distribution: Distribution, page: str) -> None:
     """Each promise of `page` has a fault. An add-on can also break a promise of the framework."""
-    unused = {fault for fault in distribution.load() if fault.tests}
+    unused = set(distribution.load(["promises"]))
     for promise in promises(page):
         own = {fault for fault in unused if promise.startswith(fault.origin)}
         assert own, f"add a fault to promises.toml: {promise}"

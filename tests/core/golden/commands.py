@@ -29,7 +29,7 @@ from tests.core.golden.views import VIEWS, View
 from tests.support.core.memory_storage import MemoryStorage
 from tests.support.core.raw_nodes import config, initial_storage
 
-_CHANGES: Final = {
+CHANGE_TYPES: Final = {
     "v": ConfChangeType.ADD_NODE,
     "l": ConfChangeType.ADD_LEARNER_NODE,
     "r": ConfChangeType.REMOVE_NODE,
@@ -249,7 +249,7 @@ def propose_conf_change(cluster: GoldenCluster, args: Arguments) -> None:
     node = cluster.nodes[args.number()]
     first_form = args.flag("first-form")
     transition = ConfChangeTransition[args.one("transition", "AUTO")]
-    changes = tuple(ConfChangeSingle(_CHANGES[word[0]], int(word[1:])) for word in args.words())
+    changes = tuple(ConfChangeSingle(CHANGE_TYPES[word[0]], int(word[1:])) for word in args.words())
     change: ConfChange | ConfChangeV2 = ConfChangeV2(transition, changes)
     if first_form:
         [single] = changes

@@ -1,0 +1,151 @@
+"""The scopes. A scope bounds one search: its nodes, its terms, and the number of each event.
+
+In all scopes, the network can lose, repeat and reorder each message. At the start, node 1 leads in
+term 2. Few bounds can be wide in one scope, because they multiply the number of states. So each
+scope has one subject, and most subjects are combined with each kind of membership change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, NamedTuple
+
+from raftify.core import ConfChangeSingle, ConfChangeTransition, ConfChangeV2
+from tests.core.golden.commands import CHANGE_TYPES
+from tests.core.model.disk import Members
+
+
+class Event(NamedTuple):
+    """A method of `Driver`, and its arguments."""
+
+    command: str
+    arguments: tuple[Any, ...] = ()
+
+
+def parse_change(text: str) -> ConfChangeV2:
+    """Read a change as golden scripts do: `v3 l4 r2` adds a voter and a learner, and removes 2."""
+    words, _, transition = text.partition(" transition=")
+    changes = [ConfChangeSingle(CHANGE_TYPES[word[0]], int(word[1:])) for word in words.split()]
+    return ConfChangeV2(ConfChangeTransition[transition or "AUTO"], tuple(changes))
+
+
+@dataclass(frozen=True)
+class Scope:
+    """The bounds of one search. The ids of the nodes begin with 1, in the order of the fields."""
+
+    voters: int
+    learners: int = 0
+    #: Further nodes, which are no members and have no log.
+    empty: int = 0
+    max_term: int = 3
+    #: The nodes that can campaign or step down. In a recovery, all nodes can.
+    timers: tuple[int, ...] = (1, 2, 3, 4)
+    #: The nodes that are paused from the start. They can return in a recovery.
+    paused: tuple[int, ...] = ()
+
+    #: The membership changes that any leader proposes, in this order.
+    changes: tuple[str, ...] = ()
+    #: How often each event can happen. `snapshots` counts compactions and requests for a snapshot.
+    proposals: int = 0
+    crashes: int = 0
+    transfers: int = 0
+    reads: int = 0
+    snapshots: int = 0
+
+    #: The nodes that complete a write, or apply entries, in a separate event.
+    slow_disks: tuple[int, ...] = ()
+    slow_apply: tuple[int, ...] = ()
+    #: The nodes with a higher priority.
+    preferred: tuple[int, ...] = ()
+    #: Arguments of `RaftConfig`.
+    options: Mapping[str, Any] = field(default_factory=dict)
+    #: Use the driver of docs/state-machines/core.md instead of one like `ReadyLoop`.
+    manual_driver: bool = False
+    #: If False, a change counts as complete when it is committed; see `Recovery._is_required`.
+    waits_for_majority: bool = True
+    #: Nodes and their events before the search. The appends that follow from them are lost.
+    setup: tuple[tuple[int, Event], ...] = ()
+
+    @property
+    def ids(self) -> range:
+        return range(1, self.voters + self.learners + self.empty + 1)
+
+    @property
+    def first_members(self) -> Members:
+        members = tuple(self.ids[: self.voters + self.learners])
+        return Members(members[: self.voters], members[self.voters :])
+
+
+#: Each kind of membership change.
+CHANGES: Final = {
+    "demote-leader": Scope(2, changes=("l1",)),
+    "remove-leader": Scope(2, changes=("r1",)),
+    "remove-follower": Scope(2, changes=("r2",)),
+    "add-second": Scope(1, 1, changes=("v2",)),
+    "swap": Scope(1, 1, changes=("v2 r1",)),
+    "add-third": Scope(2, 1, changes=("v3",)),
+    "add-two": Scope(1, 2, changes=("v2 v3",)),
+    "leader-of-3-leaves": Scope(3, changes=("r1",)),
+    "shrink": Scope(3, changes=("r2", "r3")),
+    "explicit-joint": Scope(2, 1, changes=("v3 l1 transition=EXPLICIT", "")),
+    "add-fourth": Scope(3, 1, changes=("v4",)),
+    "leader-of-4-leaves": Scope(4, changes=("r1",)),
+    "replace": Scope(3, 1, changes=("v4 l3",)),
+}
+
+#: The search stays in term 2. Only the recovery from each state elects leaders.
+_ONE_TERM: Final = {"max_term": 2, "timers": ()}
+#: What happens beside a change.
+SUBJECTS: Final[dict[str, dict[str, Any]]] = {
+    "alone": _ONE_TERM,
+    "write": {**_ONE_TERM, "proposals": 1, "options": {"max_size_per_msg": 0}},
+    "crash": {**_ONE_TERM, "crashes": 1, "slow_disks": (1, 2)},
+    "snapshot": {**_ONE_TERM, "snapshots": 1},
+    "read": {**_ONE_TERM, "reads": 1},
+    "election": {},
+    "busy": {"proposals": 1, "transfers": 1},
+    "no-pre-vote": {"timers": (2,), "options": {"pre_vote": False}},
+}
+
+#: The algorithm of the paper, with one entry in each append. Its elections have fewer states.
+_PLAIN: Final = {"pre_vote": False, "check_quorum": False, "max_size_per_msg": 0}
+#: Only node 1 has the entry of the first event. Only node 3 has its first entry as leader.
+_DIVERGED: Final = Scope(3, max_term=4, timers=(1,), options=_PLAIN)
+_THREE_LEADS: Final = (3, Event("tick_election"))
+
+SCOPES: Final = {
+    f"{subject}/{name}": replace(change, **bounds)
+    for subject, bounds in SUBJECTS.items()
+    for name, change in CHANGES.items()
+    if subject == "alone" or len(change.ids) < 4  # no other search with four nodes would end
+} | {
+    # Two candidates in one term, and a crash that can lose a vote.
+    "votes": Scope(3, crashes=1, timers=(2, 3), options=_PLAIN),
+    # Repeated elections of three nodes, with pre-votes: without the leader, and beside it.
+    "failover": Scope(3, max_term=4, paused=(1,)),
+    "long-failover": Scope(3, max_term=5, paused=(1,)),
+    "rivals": Scope(3, max_term=3, timers=(2, 3)),
+    "reelection": Scope(3, max_term=4, timers=(2,)),
+    "repeated-rivals": Scope(3, max_term=4, timers=(2, 3)),
+    # Figure 8 of the paper, and the same with two membership changes.
+    "diverged": replace(_DIVERGED, setup=((1, Event("propose", ("old",))), _THREE_LEADS)),
+    "diverged-changes": replace(
+        _DIVERGED,
+        setup=((1, Event("propose_conf_change", ("r3",))), _THREE_LEADS),
+        changes=("r1",),
+    ),
+    # A second change that can overlap the first one, or follow before the first one is applied.
+    "two-changes": Scope(3, changes=("r2", "r3"), timers=(2,), options=_PLAIN),
+    "slow-apply": Scope(3, changes=("r3", "r2"), timers=(2,), slow_apply=(2,)),
+    # A crash while writes are in flight, beside an election.
+    "disks": Scope(2, proposals=1, crashes=1, slow_disks=(1, 2), options=_PLAIN),
+    # A read at a leader that is being replaced.
+    "reads": Scope(3, proposals=1, reads=1, timers=(2,), options=_PLAIN),
+    # A new member that needs a snapshot.
+    "snapshots": Scope(2, empty=1, changes=("l3",), proposals=1, snapshots=2),
+    # The node with the highest priority loses its vote.
+    "priority": Scope(3, changes=("l3",), preferred=(3,)),
+    # The driver of the manual grows from one voter to three, and loses an unsynced write.
+    "manual": Scope(1, 2, changes=("v2", "v3"), crashes=1, manual_driver=True),
+}
