@@ -160,7 +160,7 @@ async def test_a_forced_removal_does_not_wait_for_inactive_voters(
     remaining.crash()
     # The leader does not consider it inactive yet, so the change is not rejected.
     with pytest.raises(
-        DeadlineExceeded, match="a majority of the remaining voters has not confirmed"
+        DeadlineExceeded, match="a majority of the new voters has not confirmed"
     ):
         await leader.raft.change_config(remove=[removed.id], timeout=1)
     assert removed.running
