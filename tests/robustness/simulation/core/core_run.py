@@ -91,6 +91,10 @@ class CoreNode:
         self._to_apply: deque[Entry] = deque()
         self._started_snapshot = Snapshot()
         config = draw_node_config(self._random, self._run.config).raft_config
+        # A node refuses False for these two options, and lease-based reads.
+        config = replace(
+            config, pre_vote=self._random.random() < 0.8, check_quorum=self._random.random() < 0.8
+        )
         if self._run.config.core_has_lease:
             config = replace(config, check_quorum=True, read_only_option=ReadOnlyOption.LEASE_BASED)
         config = replace(
