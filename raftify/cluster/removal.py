@@ -27,9 +27,8 @@ majority has persisted the removal. See `PeerHandlers.report_rejected`.
 Invariants:
 
 - Each configuration change returns only after the new membership is on this node's disk.
-- The wait for a majority follows each change: until a voter knows of the commit, it needs the old
-  majority. It is skipped while the configuration is joint, because the removed voter is still a
-  member then, and with `force` if no majority is active.
+- The wait for a majority is skipped only while the configuration is joint, because the former
+  voters are still needed then, and with `force` if no majority is active.
 - This node sends NodeRemoved only if the removal is on its own disk.
 """
 
@@ -57,8 +56,8 @@ from raftify.peers import Membership
 from raftify.transport.interface import NodeApi
 
 _ADVICE: Final = (
-    "keep all former voters running, because the others may still need their votes; a removed node "
-    "stops when they have confirmed its removal. Then repeat the call"
+    "keep the former and the new voters running, and repeat the call. A removed node stops when "
+    "the others no longer need its vote"
 )
 
 
