@@ -159,9 +159,7 @@ async def test_a_forced_removal_does_not_wait_for_inactive_voters(
     leader, (remaining, removed) = await leader_and_followers(cluster)
     remaining.crash()
     # The leader does not consider it inactive yet, so the change is not rejected.
-    with pytest.raises(
-        DeadlineExceeded, match="a majority of the new voters has not confirmed"
-    ):
+    with pytest.raises(DeadlineExceeded, match="a majority of the new voters has not confirmed"):
         await leader.raft.change_config(remove=[removed.id], timeout=1)
     assert removed.running
     began = cluster.now

@@ -24,20 +24,23 @@ def _check_for(name: str, seconds: float) -> Result:
     """Try to visit all states. If that fails, use the last third of the time for deep states."""
     start = process_time()
     result = check(SCOPES[name], lambda _: process_time() > start + seconds * 2 / 3)
-    if result.is_exhaustive or result.trace:
+    if result.is_exhaustive or result.trace or result.has_open_alarm:
         return result
     exact = check(SCOPES[name], lambda _: process_time() > start + seconds, merge=False)
     return exact if exact.trace else result
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("patterns", nargs="*", default=["*"], help="names in scopes.py")
     parser.add_argument("--minutes", type=float, default=10, help="for all scopes (default: 10)")
     options = parser.parse_args()
+    for pattern in options.patterns:
+        if not any(fnmatch(name, pattern) for name in SCOPES):
+            parser.error(f"no scope matches {pattern!r}; see tests/core/model/scopes.py")
     names = [name for name in SCOPES if any(fnmatch(name, each) for each in options.patterns)]
-    if not names:
-        parser.error(f"no scope matches; the names are: {', '.join(SCOPES)}")
     names.sort(key=lambda name: len(SCOPES[name].ids))  # the small ones leave time
     end = process_time() + 60 * options.minutes
     unfinished = []

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 #: Fields that refer to shared objects. They are not copied; `Driver.load` sets them again.
 _LINKS: Final = {"_by_token", "_core", "_handlers", "_random", "scope", "store"}
-_IMMUTABLE: Final = (int, bytes, tuple, frozenset, Enum, Configuration, type(None))
+_IMMUTABLE: Final = (int, float, str, bytes, tuple, frozenset, Enum, Configuration, type(None))
 _SEQUENCES: Final = (list, deque, set)
 
 #: The immutable classes that have occurred. A lookup here is faster than `isinstance`.

@@ -1,8 +1,8 @@
 """The property *recovery*: from each state, each connected majority can commit again.
 
 The check stops all other nodes, and loses the messages in flight. Then the timers of the running
-nodes expire in a fair order, and all their messages arrive. A leader must commit a new entry, and
-leave a joint configuration. The safety properties are checked meanwhile.
+nodes expire one at a time, in a fixed order, and all their messages arrive. A leader must commit a
+new entry, and leave a joint configuration. The safety properties are checked meanwhile.
 
 A majority is a set of nodes that is a quorum of the committed configuration, and of each pending
 configuration in their logs.

@@ -110,7 +110,6 @@ SUBJECTS: Final[dict[str, dict[str, Any]]] = {
 
 #: The algorithm of the paper, with one entry in each append. Its elections have fewer states.
 _PLAIN: Final = {"pre_vote": False, "check_quorum": False, "max_size_per_msg": 0}
-#: Only node 1 has the entry of the first event. Only node 3 has its first entry as leader.
 _DIVERGED: Final = Scope(3, max_term=4, timers=(1,), options=_PLAIN)
 _THREE_LEADS: Final = (3, Event("tick_election"))
 
@@ -128,7 +127,8 @@ SCOPES: Final = {
     "rivals": Scope(3, max_term=3, timers=(2, 3)),
     "reelection": Scope(3, max_term=4, timers=(2,)),
     "repeated-rivals": Scope(3, max_term=4, timers=(2, 3)),
-    # Figure 8 of the paper, and the same with two membership changes.
+    # Figure 8 of the paper: leader 1 appends an entry, and node 3 is elected without it. The two
+    # logs then differ at one index. In the second scope, that entry is a membership change.
     "diverged": replace(_DIVERGED, setup=((1, Event("propose", ("old",))), _THREE_LEADS)),
     "diverged-changes": replace(
         _DIVERGED,

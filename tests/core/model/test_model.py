@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.core.model.cluster import Cluster
+from tests.core.model.cluster import Cluster, State
 from tests.core.model.driver import Driver
 from tests.core.model.scopes import CHANGES, SCOPES, Scope
 from tests.core.model.search import Search, check
@@ -86,29 +86,52 @@ def test_a_leader_without_check_quorum_can_lead_forever_without_a_commit() -> No
 # -- the reductions -------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ["write/remove-leader", "crash/demote-leader", "alone/add-third"])
-def test_the_merged_search_visits_each_state_of_the_exact_one(name: str) -> None:
+#: If these events were frequent, a random run would commit nothing.
+_DISTURBING = {"crash", "request_snapshot", "step_down", "tick_election", "transfer_leadership"}
+
+
+def all_states(cluster: Cluster) -> set[State]:
+    """Return the states of a search that skips only an equal state with an equal network."""
+    seen = {(cluster.first_state(), 0)}
+    queue = [*seen]
+    for state, reached_with in queue:
+        network = cluster.saturate(state, reached_with)
+        for move in cluster.moves(state, network):
+            after, sent = cluster.execute(state, move)
+            if (after, network | sent) not in seen:
+                seen.add((after, network | sent))
+                queue.append((after, network | sent))
+    return {state for state, _ in seen}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["election/add-second", "snapshot/swap"])
+def test_the_searches_lose_no_state(name: str) -> None:
+    """In these scopes, the same state is reached with different networks."""
     cluster = Cluster(SCOPES[name])
     exact = Search(cluster, merge=False)
     merged = Search(cluster, merge=True)
     for search in (exact, merged):
         assert search.run(at_limit) is None
         assert not search.queue
-    assert exact.networks.keys() <= merged.networks.keys()
+    assert all_states(cluster) == exact.networks.keys() <= merged.networks.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_saved_nodes_behave_like_nodes_that_are_never_saved(seed: int) -> None:
-    scope = Scope(2, 1, max_term=9, changes=("v3 l1", "r2"), slow_disks=(2,))
+    scope = Scope(2, 1, max_term=99, changes=("v3 l1", "r2"), slow_disks=(2,))
     scope = replace(scope, proposals=2, crashes=2, transfers=2, reads=2, snapshots=2)
     cluster = Cluster(scope)
     random = Random(seed)
     state = cluster.first_state()
     network = 0
     drivers = {node.id: Driver.load(node.frozen, scope) for node in state.nodes}
-    for _ in range(100):
+    for _ in range(200):
         network = cluster.saturate(state, network)
-        move = random.choice([*cluster.moves(state, network)])
+        moves = [*cluster.moves(state, network)]
+        weights = [1 if move.event.command in _DISTURBING else 50 for move in moves]
+        (move,) = random.choices(moves, weights)
         state, sent = cluster.execute(state, move)
         network |= sent
         driver = drivers[move.node_id]
@@ -116,3 +139,5 @@ def test_saved_nodes_behave_like_nodes_that_are_never_saved(seed: int) -> None:
         assert cluster.bits(map(cluster.table.freezer.freeze, driver.run(move.event))) == sent
         view = state.nodes[move.node_id - 1].view
         assert (driver.raw.role, driver.visible) == (view.role, view.disk)
+        assert driver.answers == view.answers
+    assert any(driver.visible.members != scope.first_members for driver in drivers.values())
