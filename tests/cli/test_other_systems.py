@@ -54,6 +54,7 @@ def open_node():
     return blocking.Raft.open(Tally(), data_dir="bank", **OPTIONS)
 
 def write(node):
+    node.read_index()  # an entry that is written with the vote does not use the tail file
     return node.propose(b"a").decode()
 """
 COMMANDS = """
