@@ -72,7 +72,7 @@ async def test_removal_returns_only_after_a_quorum_of_the_remaining_voters_has_p
     await asyncio.sleep(0.5)
     assert all(removed.id in membership(node).conf_state.voters for node in remaining)
     assert not change.done()
-    with pytest.raises(OutcomeUnknown, match=r"lost leadership .* may still need its vote"):
+    with pytest.raises(OutcomeUnknown, match=r"lost leadership after the change was applied"):
         await change
     # If the call is repeated, the new leader waits for the quorum before it returns.
     cluster.network.heal()
