@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import sys
 from collections.abc import Callable, Iterator
@@ -87,11 +88,14 @@ def interrupt(block: Callable[[], object], place: int) -> Signal | None:
             raise Signal
         return trace
 
+    gc.disable()  # a finalizer of an earlier test's object could get the exception instead
     sys.settrace(trace)
     try:
         block()
     except Signal as error:
         return error
+    finally:
+        gc.enable()
     return None
 
 
