@@ -41,7 +41,8 @@ def main() -> int:
         if not any(fnmatch(name, pattern) for name in SCOPES):
             parser.error(f"no scope matches {pattern!r}; see tests/core/model/scopes.py")
     names = [name for name in SCOPES if any(fnmatch(name, each) for each in options.patterns)]
-    names.sort(key=lambda name: len(SCOPES[name].ids))  # the small ones leave time
+    # The small scopes come first, and leave their time to the large ones.
+    names.sort(key=lambda name: (SCOPES[name].transfers, len(SCOPES[name].ids)))
     end = process_time() + 60 * options.minutes
     unfinished = []
     for position, name in enumerate(names):
