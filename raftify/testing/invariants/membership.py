@@ -192,11 +192,16 @@ class VoteRejectedForCause(Invariant):
     transfer (thesis 3.10). Pre-votes are not checked, and neither are nodes that have known a
     leader in the term. A rejection is sent only after the term is durable. By then the node may
     know that it was removed, so the check uses the earlier state.
+
+    A node also rejects each request of a lower term (section 5.1). That response looks the same, so
+    the node is not checked against that candidate in its current term.
     """
 
     cites = "Raft paper §5.2, §5.4.1"
 
     def __init__(self) -> None:
+        #: The receiver, its term and the sender of each request of a lower term.
+        self._old_requests: set[tuple[int, int, int]] = set()
         self._requests: dict[tuple[int, int], Message] = {}
         self._leader_known_in: dict[int, int] = {}
         #: For each node that cannot be elected: the term since which this is the case.
@@ -213,12 +218,18 @@ class VoteRejectedForCause(Invariant):
         else:
             self._not_promotable_since.setdefault(node.id, core.term)
 
+    def on_receive(self, node: NodeView, message: Message) -> None:
+        term = node.raft.term if node.raft else 0
+        if message.msg_type is MessageType.REQUEST_VOTE and message.term < term:
+            self._old_requests.add((node.id, term, message.from_))
+
     def on_send(self, node: NodeView, message: Message) -> None:
         if message.msg_type is MessageType.REQUEST_VOTE:
             self._requests[node.id, message.term] = message
         elif message.msg_type is MessageType.REQUEST_VOTE_RESPONSE and message.reject:
             request = self._requests.get((message.to, message.term))
-            if request is not None:
+            is_old = (node.id, message.term, message.to) in self._old_requests
+            if request is not None and not is_old:
                 self._check_rejection(node, request)
 
     def _check_rejection(self, node: NodeView, request: Message) -> None:

@@ -62,6 +62,13 @@ def rejections_with_a_reason(invariant: Invariant) -> None:
 
 
 @valid(VoteRejectedForCause)
+def rejection_of_an_earlier_request(invariant: Invariant) -> None:
+    old = Message(MessageType.REQUEST_VOTE, to=1, from_=2, term=2)
+    invariant.on_receive(FakeNode(1).follow(3), old)
+    reject_vote(invariant, 3, 2)
+
+
+@valid(VoteRejectedForCause)
 def rejection_by_a_node_that_was_just_removed(invariant: Invariant) -> None:
     invariant.on_step(FakeNode(4).follow(3))
     reject_vote(invariant, 2, 2, own_id=4)
