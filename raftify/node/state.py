@@ -247,7 +247,8 @@ class NodeState:
 
         A promotion alone is not sufficient. Example: node 4 replaces node 2, whose disk is lost.
         The joint configuration also needs a majority of the old voters 1, 2 and 3. Until it has
-        ended, the stop of node 1 or 3 would stop the cluster, although node 4 is a voter.
+        ended, the stop of node 1 or 3 would stop the cluster, although node 4 is a voter. If
+        the disk of node 2 returns meanwhile, that node is about to be removed, and must join again.
 
         A joint configuration that the operator ends does not count, because it can last for long.
         """
@@ -258,7 +259,12 @@ class NodeState:
             and self.node_id in conf.voters
             and self.node_id not in conf.voters_outgoing
         )
-        return peer is not None and not peer.is_joining and not is_becoming_voter
+        is_being_removed = (
+            conf.auto_leave
+            and self.node_id in conf.voters_outgoing
+            and self.node_id not in conf.voters + conf.learners_next
+        )
+        return peer is not None and not (peer.is_joining or is_becoming_voter or is_being_removed)
 
     def has_machine(self, name: str) -> bool:
         """Return True if the machine `name` is a member, or its removal is not on disk yet."""

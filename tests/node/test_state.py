@@ -6,9 +6,10 @@ import asyncio
 
 import pytest
 
+from raftify.core.types import ConfState
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
 from raftify.node.state import NodeState
-from raftify.peers import Membership
+from raftify.peers import Membership, Peer
 from raftify.storage.interface import StoreIdentity
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.report import RunningState
@@ -92,3 +93,15 @@ async def test_expired_waiters_use_no_memory() -> None:
         with pytest.raises(DeadlineExceeded):
             await state.wait_for_applied(index, timeout=1)
     assert (state._apply_waiters, state._awaited_indexes) == ({}, [])
+
+
+@pytest.mark.parametrize(("node_id", "has_joined"), [(1, True), (2, False), (3, True), (4, False)])
+def test_a_voter_that_is_being_added_or_removed_has_not_joined(
+    node_id: int, has_joined: bool
+) -> None:
+    """Node 4 replaces node 2, and node 3 becomes a learner."""
+    joint = ConfState((1, 4), voters_outgoing=(1, 2, 3), learners_next=(3,), auto_leave=True)
+    peers = {i: Peer(i, f"n{i}:1") for i in (1, 2, 3, 4)}
+    membership = Membership(conf_state=joint, peers=peers)
+    state = NodeState(StoreIdentity("c", node_id, "own"), f"n{node_id}:1", membership)
+    assert state.has_joined() is has_joined
