@@ -10,7 +10,7 @@ An add-on has its own tables, and a `file` is relative to the package of its tab
 
 A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin`, `run` and
 `seed`, it has the first words of its `promise`, and a list of `tests`. Each of them must find it.
-A fault in `model.toml` has an `origin`, and the `tests` of the model checker that must find it.
+A fault of another part can also have `tests` instead of `run` and `seed`, as in `model.toml`.
 """
 
 from __future__ import annotations
@@ -129,7 +129,8 @@ class Fault:
     def record_seed(self, seed: int) -> None:
         """Replace the seed of this fault in its table."""
         path = self.distribution.tables[self.part]
-        position = [each.name for each in self.distribution.load([self.part])].index(self.name)
+        with_seeds = [each.name for each in self.distribution.load([self.part]) if each.run]
+        position = with_seeds.index(self.name)
         text = path.read_text()
         old = [*re.finditer(r"(?m)^seed = \d+", text)][position]
         path.write_text(f"{text[: old.start()]}seed = {seed}{text[old.end() :]}")

@@ -28,7 +28,7 @@ def make_monitor(transport: RecordingTransport, store_id: str = "own") -> OwnMem
         node_id=1,
         address="a:1",
         name="",
-        term=1,
+        term=5,
         leader_id=0,
         identity=SimpleNamespace(store_id=store_id),
         peer_address="",
@@ -69,3 +69,10 @@ def test_the_store_id_is_announced_to_every_member_repeatedly() -> None:
     for _ in range(Config().raft_config.election_tick - 1):
         monitor.on_tick()
     assert [message.to for message in transport.sent] == [2, 3, 2, 3]
+
+
+def test_a_contact_message_does_not_have_the_term_of_its_sender() -> None:
+    """That term could depose a leader, or let it count an unreachable node as active."""
+    transport = RecordingTransport()
+    make_monitor(transport, store_id="").on_tick()
+    assert {message.term for message in transport.sent} == {1}
