@@ -666,7 +666,8 @@ class RaftNode(Generic[Machine_co]):
         The wait ends if no entry is applied for an election timeout. Then the leader has lost its
         quorum, or the disk or the state machine is stuck.
         """
-        state, waiters = self.state, self._requests.proposals
+        state = self.state
+        waiters = self._requests.proposals
         self._requests.is_stopping = True
         deadline = Deadline(self.config.shutdown_timeout)
 

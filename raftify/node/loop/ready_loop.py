@@ -487,7 +487,8 @@ class ReadyLoop:
         Its disk or its state machine is stuck, which may be why it no longer leads. A session can
         get the result from the new leader instead.
         """
-        state, proposals = self._state, self._requests.proposals
+        state = self._state
+        proposals = self._requests.proposals
         now = asyncio.get_running_loop().time()
         if state.applied != self._applied or not proposals:
             self._applied = state.applied
