@@ -652,9 +652,11 @@ class RaftNode(Generic[Machine_co]):
         """Raise the exception of a task in `done`, or the rejection by the cluster, if any."""
         for task in done:
             if task.cancelled():
+                name = self._runner.last_call_name
+                last_call = f" The last call of the state machine was `{name}`." if name else ""
                 raise NodeStopped(
-                    f"the program has cancelled the task {task.get_name()} of the node. A method "
-                    "of the state machine must cancel only the tasks that it has created"
+                    f"the program has cancelled the task {task.get_name()} of the node.{last_call} "
+                    "A method must cancel only the tasks that it has created"
                 )
             task.result()  # raises the exception that the task failed with
         if self._rejection is not None:

@@ -16,6 +16,7 @@ from raftify import (
     AbstractLogEntry,
     AbstractStateMachine,
     BinaryWriter,
+    Config,
     LmdbStorage,
     Raft,
     StreamingStateMachine,
@@ -88,7 +89,8 @@ def machine_with(name: str, method: Callable[..., object]) -> Tally:
 def real_node(machine: AbstractStateMachine, directory: Path) -> Raft:
     transport = MemoryNetwork().transport("node:1")
     storage = LmdbStorage.create(directory)
-    return Raft.bootstrap(1, "node:1", storage, machine, logger=LOG, transport=transport)
+    config = Config(state_check_interval=0.1)
+    return Raft.bootstrap(1, "node:1", storage, machine, config, LOG, transport=transport)
 
 
 def messages(caplog: pytest.LogCaptureFixture, level: int) -> str:
@@ -133,21 +135,24 @@ async def test_the_node_fails_with_the_name_of_the_method(
 
 
 @pytest.mark.real
+@pytest.mark.parametrize("name", ["apply", "snapshot", "digest"])
 async def test_a_method_that_cancels_its_task_fails_the_node(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def cancel_own_task(_: bytes) -> None:
+    async def cancel_own_task(*_: object) -> None:
         task = asyncio.current_task()
         assert task is not None
         task.cancel()
         await asyncio.sleep(0)
 
-    raft = real_node(machine_with("apply", cancel_own_task), tmp_path)
+    machine = type("Cancelling", (Tally,), {name: cancel_own_task})()
+    raft = real_node(machine, tmp_path)
     running = asyncio.create_task(raft.run())
     with suppress(NodeStopped):
         await raft.propose(b"entry")
     with pytest.raises(NodeStopped) as failure:
         await running
+    assert f"`{name}`" in str(failure.value)
     assert str(failure.value) in messages(caplog, logging.ERROR)
 
 

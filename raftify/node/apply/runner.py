@@ -245,6 +245,11 @@ class StateMachineRunner:
         """The call that holds the lock, or None."""
         return self._call if self._lock.locked() else None
 
+    @property
+    def last_call_name(self) -> str:
+        """The name of the method that was called last, or ""."""
+        return self._call.name
+
     def _set_call(self, name: str, query: bytes | None = None) -> None:
         """Record the call that has just taken the lock, for reports about a stuck call."""
         now = asyncio.get_running_loop().time()
