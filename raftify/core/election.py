@@ -1,9 +1,24 @@
-"""Elections (paper sections 5.2 and 5.4.1, pre-vote: thesis section 9.6) and term checks."""
+"""Elections (paper sections 5.2 and 5.4.1, pre-vote: thesis section 9.6) and term checks.
+
+Random timeouts usually let one node campaign first. But followers that `suspect_leader` all start
+their pre-votes at the same moment, and would split the votes. So the nodes have a *rank*: the
+better log, then the higher priority, then the lower id. Three rules let the highest rank go first:
+
+- A pre-candidate that grants a pre-vote to a higher rank becomes a follower.
+- A pre-candidate that rejects another one repeats its request, if it has suspected its leader.
+- A candidate that rejects a candidate of a lower rank campaigns again after two ticks.
+
+Example: leader 1 dies. The nodes 2 and 3 have equal logs, suspect it, and grant each other's
+pre-vote. Node 3 becomes a follower, so only node 2 requests real votes.
+
+These rules change only when a node campaigns or gives up. They do not change who gets a vote.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
+from raftify.core.config import ReadOnlyOption
 from raftify.core.quorum import VoteResult
 from raftify.core.raft_core import RaftCore
 from raftify.core.replication import bcast_append
@@ -15,6 +30,8 @@ CAMPAIGN_TRANSFER: Final = b"CampaignTransfer"
 #: Types of elections, with the names that raft-rs uses.
 CAMPAIGN_PRE_ELECTION: Final = b"CampaignPreElection"
 CAMPAIGN_ELECTION: Final = b"CampaignElection"
+#: Ticks for which a candidate that knows of a rival waits for the result of the election.
+_SPLIT_TICKS: Final = 2
 
 _VOTE_REQUESTS: Final = frozenset({MessageType.REQUEST_VOTE, MessageType.REQUEST_PRE_VOTE})
 _FROM_LEADERS: Final = frozenset({MessageType.APPEND, MessageType.HEARTBEAT, MessageType.SNAPSHOT})
@@ -120,6 +137,21 @@ def handle_hup(core: RaftCore, _message: Message) -> None:
     hup(core, transfer_leader=False)
 
 
+def suspect_leader(core: RaftCore, *, elect: bool) -> None:
+    """End the lease of a follower, as if it had heard no leader for `election_tick`.
+
+    A false suspicion must be harmless. So it needs pre-votes, which the other nodes ignore during
+    their leases. And no leader may rely on the lease for its reads.
+    """
+    is_harmless = (
+        core.pre_vote and core.check_quorum and core.read_only.option is ReadOnlyOption.SAFE
+    )
+    if core.role is Role.FOLLOWER and is_harmless:
+        core.election_elapsed = max(core.election_elapsed, core.election_timeout)
+        if elect:
+            hup(core, transfer_leader=False)
+
+
 def campaign(core: RaftCore, kind: bytes) -> None:
     """Vote for this node, and request the votes or pre-votes of all other voters."""
     if kind == CAMPAIGN_PRE_ELECTION:
@@ -183,6 +215,34 @@ def _has_higher_priority(core: RaftCore, message: Message) -> bool:
     )
 
 
+def _has_higher_rank(core: RaftCore, message: Message) -> bool:
+    """Return True if the sender of a vote request has a higher rank than this node."""
+    log = core.raft_log
+    own = (log.last_term(), log.last_index(), core.priority, -core.id)
+    return (message.log_term, message.index, message.priority, -message.from_) > own
+
+
+def _is_rival(core: RaftCore, message: Message) -> bool:
+    """Return True if this node is in the same phase of an election as the sender of a request."""
+    if message.msg_type is MessageType.REQUEST_PRE_VOTE:
+        return core.role is Role.PRE_CANDIDATE and message.term > core.term
+    return core.role is Role.CANDIDATE and core.pre_vote
+
+
+def _precede_rival(core: RaftCore, message: Message) -> None:
+    """Try to win before the rival whose request this node has rejected."""
+    if core.role is Role.PRE_CANDIDATE:
+        # The rival may have ignored this node's request during its lease, which has ended now. A
+        # suspicion leaves the timer this high, and a timeout resets it. Without this condition, a
+        # node with a long log and one link could make the only electable node give up each time.
+        if core.election_elapsed >= core.election_timeout:
+            hup(core, transfer_leader=False)
+    elif not _has_higher_rank(core, message):
+        # The votes may be split. The rival keeps its timeout, so the next round has one candidate.
+        timeout = min(core.randomized_election_timeout, core.max_election_timeout)
+        core.election_elapsed = max(core.election_elapsed, timeout - _SPLIT_TICKS)
+
+
 def handle_vote_request(core: RaftCore, message: Message) -> None:
     """Grant or reject a vote or pre-vote.
 
@@ -208,12 +268,17 @@ def handle_vote_request(core: RaftCore, message: Message) -> None:
         if not is_pre_vote:
             core.election_elapsed = 0
             core.vote = message.from_
+        elif _is_rival(core, message) and _has_higher_rank(core, message):
+            # If both won their pre-votes, they would split the real votes.
+            core.become_follower(core.term, INVALID_ID)
         return
     response.term = core.term
     response.reject = True
     response.commit, response.commit_term = log.commit_info()
     core.send(response)
     maybe_commit_by_vote(core, message)
+    if _is_rival(core, message):
+        _precede_rival(core, message)
 
 
 def handle_vote_response(core: RaftCore, message: Message) -> None:

@@ -208,6 +208,19 @@ class RawNode:
         self.raft.step(Message(MessageType.HUP))
 
     @_stop_on_failure
+    def suspect_leader(self, *, elect: bool = True) -> None:
+        """Stop waiting for a leader that is probably down: grant pre-votes, and start one.
+
+        The leader is replaced only if a quorum suspects it. Its next message ends the suspicion.
+        The call has an effect only on a follower with `pre_vote` and `check_quorum`, and without
+        lease-based reads. raft-rs has no such method.
+
+        Args:
+            elect: if False, this node does not campaign, as in `tick`.
+        """
+        election.suspect_leader(self.raft, elect=elect)
+
+    @_stop_on_failure
     def why_cannot_campaign(self) -> str | None:
         """Return the reason why this node cannot start an election now, or None if it can."""
         return election.why_cannot_campaign(self.raft)

@@ -76,7 +76,8 @@ def test_every_role_responds_to_vote_requests_with_a_higher_term(
     [response] = take_messages(raw)
     assert (response.msg_type, response.reject, response.term) == (expected_type, False, 7)
     if request_type is MessageType.REQUEST_PRE_VOTE:
-        assert role(raw) is role_before, "a pre-vote does not change the role"
+        # Only a pre-candidate changes its role: it gives way to the better log.
+        assert role(raw) is (Role.FOLLOWER if role_before is Role.PRE_CANDIDATE else role_before)
     else:
         assert (role(raw), raw.raft.vote) == (Role.FOLLOWER, 2)
 

@@ -220,6 +220,11 @@ def step_down(cluster: GoldenCluster, args: Arguments) -> None:
     cluster.nodes[args.number()].raw.step_down()
 
 
+def suspect_leader(cluster: GoldenCluster, args: Arguments) -> None:
+    """`2`: make a follower suspect its leader."""
+    cluster.nodes[args.number()].raw.suspect_leader()
+
+
 # -- proposals, reads, snapshots -----------------------------------------------------------
 
 
@@ -386,6 +391,7 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "set-randomized-timeout": set_randomized_timeout,
     "stabilize": stabilize,
     "step-down": step_down,
+    "suspect-leader": suspect_leader,
     "tick": tick,
     "tick-election": tick_election,
     "tick-heartbeat": tick_heartbeat,

@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from itertools import combinations
 from typing import NamedTuple
 
-from raftify.core import Message, MessageType, SnapshotStatus
+from raftify.core import Message, MessageType, Role, SnapshotStatus
 from tests.core.model.disk import Disk, Row
 from tests.core.model.frozen import Frozen
 from tests.core.model.nodes import NodeTable, SavedNode
@@ -153,12 +153,21 @@ class Cluster:
                 distinct.setdefault((message.msg_type, message.from_), frozen)
             else:
                 distinct[frozen] = frozen
-        return [Event("deliver", (message, False)) for message in distinct.values()]
+        events = [Event("deliver", (message, False)) for message in distinct.values()]
+        if node.view.role is Role.PRE_CANDIDATE:  # its reaction to a rival depends on its timer
+            events += [
+                Event("deliver", (message, True))
+                for message in distinct.values()
+                if message.value.msg_type is MessageType.REQUEST_PRE_VOTE
+            ]
+        return events
 
     def _timers(self, node: SavedNode) -> Iterator[Event]:
         if node.id in self._scope.timers:
             # A leader can lose its quorum at any time, so its check needs no states.
             yield Event("step_down" if node.leads else "tick_election")
+        if node.id in self._scope.suspects:
+            yield Event("suspect_leader")
         if node.leads:
             yield Event("tick_heartbeat")
         if node.transfers:

@@ -103,7 +103,10 @@ class Driver:
     # -- events, with the names of the commands in golden scripts ---------------------------
 
     def deliver(self, message: Frozen[Message], has_lease: bool = False) -> None:
-        """Step a message. Without `has_lease`, the lease of a follower has ended."""
+        """Step a message. Without `has_lease`, the node's timer has reached the election timeout.
+
+        A follower then grants votes, and a pre-candidate repeats its request for a rival.
+        """
         if self.raw.role is not Role.LEADER:
             self.raw.raft.election_elapsed = 0 if has_lease else TICKS
         self.raw.step(message.thaw())
@@ -112,6 +115,9 @@ class Driver:
         """A follower campaigns. A leader checks its quorum, and aborts a transfer."""
         for _ in range(TICKS):
             self.raw.tick()
+
+    def suspect_leader(self) -> None:
+        self.raw.suspect_leader()
 
     def tick_heartbeat(self) -> None:
         self.raw.ping()

@@ -41,6 +41,8 @@ class Scope:
     max_term: int = 3
     #: The nodes that can campaign or step down. In a recovery, all nodes can.
     timers: tuple[int, ...] = (1, 2, 3, 4)
+    #: The nodes that can suspect their leader at any time, also a healthy one.
+    suspects: tuple[int, ...] = ()
     #: The nodes that are paused from the start. They can return in a recovery.
     paused: tuple[int, ...] = ()
 
@@ -127,6 +129,11 @@ SCOPES: Final = {
     "rivals": Scope(3, max_term=3, timers=(2, 3)),
     "reelection": Scope(3, max_term=4, timers=(2,)),
     "repeated-rivals": Scope(3, max_term=4, timers=(2, 3)),
+    # Elections that only suspicions start: true ones, and false ones beside a write or a change.
+    "suspicions": Scope(3, max_term=4, timers=(), suspects=(2, 3), paused=(1,)),
+    "false-suspicions": Scope(3, timers=(), suspects=(2, 3)),
+    "suspicion-and-write": Scope(3, timers=(), suspects=(2,), proposals=1),
+    "suspicion-and-change": Scope(3, timers=(), suspects=(2,), changes=("r3",)),
     # Figure 8 of the paper: leader 1 appends an entry, and node 3 is elected without it. The two
     # logs then differ at one index. In the second scope, that entry is a membership change.
     "diverged": replace(_DIVERGED, setup=((1, Event("propose", ("old",))), _THREE_LEADS)),

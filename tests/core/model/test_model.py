@@ -21,6 +21,7 @@ SMALL = [
     "write/add-third",
     "write/leader-of-3-leaves",
     "failover",
+    "suspicions",
 ]
 #: These scopes take too long, or do not end. Each finds a fault of scripts/mutation/faults.
 LARGE = [

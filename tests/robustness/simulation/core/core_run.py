@@ -461,6 +461,10 @@ class CoreRun:
     def _report_unreachable(self, node: CoreNode) -> None:
         node.call(partial(node.raw.report_unreachable, self.random.choice(list(self.nodes))))
 
+    def _suspect_leader(self, node: CoreNode) -> None:
+        """The leader can be healthy, so many of these suspicions are false."""
+        node.call(partial(node.raw.suspect_leader, elect=self.random.random() < 0.8))
+
     def _change_settings(self, node: CoreNode) -> None:
         raw, random = node.raw, self.random
         random.choice((
@@ -560,6 +564,7 @@ _EVENTS_OF_NODES: tuple[_Event, ...] = (
     CoreRun._change_membership, CoreRun._lead, *[CoreRun._request_snapshot] * 3,
     CoreRun._report_unreachable, CoreRun._change_settings, CoreRun._change_commit_groups,
     CoreRun._inspect, CoreRun._transfer_leader, CoreRun._stall_state_machines,
+    CoreRun._suspect_leader,
 )  # fmt: skip
 
 
