@@ -20,8 +20,8 @@ have rejected it, it stops.
 
 Invariants:
 
-- A new node that still looks for its cluster accepts no handshake. It passes the caller's address
-  to `Discovery`.
+- A new node that still looks for its cluster accepts no handshake.
+- `Discovery` gets the address of each caller that belongs to another cluster with the same name.
 - Other rejections than these two are only logged. If the node has a membership, the two count only
   with the proof of a member.
 - An unchanged rejection of a peer is logged at most once in 30 s, except at the debug level.
@@ -152,13 +152,11 @@ class PeerHandlers:
                 f"this node belongs to cluster {identity.cluster_id!r}, the caller to "
                 f"{handshake.cluster_id!r}: check the addresses and Config.cluster_id"
             )
+        if handshake.cluster_uid != self._state.cluster_uid:
+            # The caller's cluster may have the real data. This node must ask it before it leads.
+            self._discovery.record_caller(handshake.from_address, handshake.cluster_uid)
         if self._discovery.is_searching():
-            # The caller tries again soon. Meanwhile this node asks the caller about its cluster.
-            self._discovery.record_caller(handshake.from_address, handshake.cluster_uid)
-            raise NodeStopped("this node is new and looks for its cluster")
-        if handshake.cluster_uid in membership.predecessor_uids:
-            # The old cluster may still work. This node must find that out before it leads.
-            self._discovery.record_caller(handshake.from_address, handshake.cluster_uid)
+            raise NodeStopped("this node is new and looks for its cluster")  # the caller retries
         check_cluster_uid(handshake.cluster_uid, self._state.cluster_uid, identity.cluster_id)
         if handshake.to_id not in (0, identity.node_id):
             raise PeerRejected(
@@ -187,6 +185,17 @@ class PeerHandlers:
         if self.is_member(node_id) and not is_connected:
             self._context.activity.record_disconnect(node_id)
         self._call_if_running(lambda raw: raw.report_unreachable(node_id))
+
+    def report_down(self, node_id: int) -> None:
+        def suspect(raw: RawNode) -> None:
+            is_reachable = self._context.activity.is_reachable
+            others = {i for i in self._state.membership.peers if i != node_id and is_reachable(i)}
+            # If this node has lost the others too, the network has probably failed. Its pre-votes
+            # would wait in the queues, and could depose a healthy leader when the network returns.
+            if node_id == raw.leader_id and raw.has_quorum(others):
+                raw.suspect_leader(elect=self._state.may_campaign_early)
+
+        self._call_if_running(suspect)
 
     def report_snapshot(self, node_id: int, *, success: bool) -> None:
         status = SnapshotStatus.FINISH if success else SnapshotStatus.FAILURE

@@ -231,7 +231,7 @@ class LeaderTransfer:
 
     def _is_stopping(self, node_id: int) -> bool:
         """Return True if a member is stopping and still connected. Later, it may be restarting."""
-        return node_id in self._activity.stopping and self._activity.version_of(node_id) is not None
+        return node_id in self._activity.stopping and self._activity.is_reachable(node_id)
 
     def _check_target(self, to: int) -> None:
         """Raise ConfChangeRejected if `to` cannot lead. 0 means that no voter was found."""
@@ -268,11 +268,11 @@ class LeaderTransfer:
         to = await self._executor.submit(start, timeout)
         target = label_of(state.membership, to)
         # `version_of` is None after the connection to a member has failed.
-        was_connected = self._activity.version_of(to) is not None
+        was_connected = self._activity.is_reachable(to)
         why = "within one election timeout"
 
         def is_lost() -> bool:
-            is_disconnected = was_connected and self._activity.version_of(to) is None
+            is_disconnected = was_connected and not self._activity.is_reachable(to)
             return is_disconnected or self._is_stopping(to)
 
         def abort(raw: RawNode, future: asyncio.Future[None], _deadline: float) -> None:

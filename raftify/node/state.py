@@ -233,6 +233,16 @@ class NodeState:
         return self.role is _LEADER and self.running is _RUNNING
 
     @property
+    def is_only_voter(self) -> bool:
+        return self.membership.conf_state.voters == (self.node_id,)
+
+    @property
+    def may_campaign_early(self) -> bool:
+        """True if this node may start an election before its election timeout."""
+        enabled = self.runtime_config
+        return enabled.tick and enabled.elect and not self.rival_uid and not self.is_quitting
+
+    @property
     def leader_address(self) -> str:
         return self.membership.address_of(self.leader_id)
 
@@ -466,7 +476,7 @@ class PeerActivity:
 
     def record_version(self, node_id: int, version: bytes) -> None:
         """Record the `program_version` in a member's handshake."""
-        if self.version_of(node_id) is None:
+        if not self.is_reachable(node_id):
             # The member may have restarted. If it is still stopping, its next response says so.
             self.stopping.discard(node_id)
         self.program_versions[node_id] = version
@@ -481,6 +491,10 @@ class PeerActivity:
         if node_id == self._state.node_id:
             return self._state.program_version
         return self.program_versions.get(node_id, b"")
+
+    def is_reachable(self, node_id: int) -> bool:
+        """Return False if the connection to a member has failed since its last handshake."""
+        return self.version_of(node_id) is not None
 
     def has_own_version(self, node_id: int) -> bool:
         """Return True if a member runs this node's program, or that program has no version."""
@@ -551,8 +565,8 @@ class RuntimeConfig:
             timeout of a leader transfer. The deadlines of calls still expire.
         heartbeat: send heartbeats when they are due, if this node leads. Without them, the other
             nodes elect another leader.
-        elect: campaign when the election timeout has passed. A node still campaigns when
-            `Raft.campaign` is called or when leadership is transferred to it.
+        elect: campaign when the election timeout has passed, or when the leader is down. A node
+            still campaigns when `Raft.campaign` is called or when leadership is transferred to it.
     """
 
     tick: bool = True

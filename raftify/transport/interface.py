@@ -447,6 +447,13 @@ class PeerApi(Protocol):
             is_connected: the connection works, but the messages did not fit into its queue.
         """
 
+    def report_down(self, node_id: int) -> None:
+        """Report that the connection to a peer has ended, and that a new attempt has failed too.
+
+        If a quorum reports its leader, it elects another one without an election timeout. A
+        transport may omit the report.
+        """
+
     def report_rejected(self, node_id: int, error: RaftifyError) -> None:
         """Report that a peer has rejected this node's handshake with `error`.
 

@@ -87,6 +87,7 @@ async def test_snapshots_contain_the_sessions(cluster: SimulatedCluster) -> None
     session = await leader.raft.propose(OPEN_ENTRY)
     await leader.raft.propose_many([request(session, 0), request(session, 1, 1)])
     await leader.raft.purge_log(await leader.raft.make_snapshot())
+    await asyncio.sleep(2)  # until then, the queue for the absent node keeps the entries
     late.start()
     await cluster.converge()
     await leader.raft.transfer_leader(late.id)

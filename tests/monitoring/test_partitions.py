@@ -198,7 +198,7 @@ async def test_the_links_of_a_restarted_member_are_not_cut(cluster: SimulatedClu
     follower.crash()
     await asyncio.sleep(8)
     follower.start()
-    await follower.raft.wait_for_leader()
+    await follower.raft.read_index()  # the leader has had a response, too
     assert not (await status_of(cluster)).problems
 
 

@@ -58,7 +58,7 @@ async def test_a_rolling_restart_needs_no_election_timeout(cluster: SimulatedClu
 
 
 @simulated()
-async def test_without_handover_the_others_wait_for_an_election_timeout(
+async def test_without_handover_the_others_notice_the_closed_port(
     cluster: SimulatedCluster,
 ) -> None:
     await cluster.wait_applied()
@@ -68,7 +68,7 @@ async def test_without_handover_the_others_wait_for_an_election_timeout(
     await leader.stop(handover=False)
     assert cluster.now - began < SOON
     await next_leader(cluster, rest, leader.id)
-    assert cluster.now - began > SOON
+    assert cluster.now - began < SOON
 
 
 @simulated()

@@ -23,6 +23,15 @@ from tests.support.machines import Tally
 FEW_HEARTBEATS = RaftConfig(heartbeat_tick=3)
 
 
+def reset_connections(cluster: SimulatedCluster, node: SimulatedNode) -> None:
+    """End the connections to a node, as a proxy does. Its port stays open."""
+    if port := cluster.network.port(node.address):
+        callbacks = list(port.on_close.values())
+        port.on_close.clear()
+        for callback in callbacks:
+            callback()
+
+
 def simulated(
     size: int = 3,
     *,

@@ -125,6 +125,7 @@ class FakeNode:
         self.received: list[Message] = []
         self.batches = 0
         self.unreachable: list[int] = []
+        self.down: list[int] = []
         self.disconnected: list[int] = []
         self.rejections: list[tuple[int, RaftifyError]] = []
         self.snapshots: list[tuple[int, bool]] = []
@@ -217,6 +218,10 @@ class FakeNode:
         self.unreachable.append(node_id)
         if not is_connected:
             self.disconnected.append(node_id)
+        self._notify()
+
+    def report_down(self, node_id: int) -> None:
+        self.down.append(node_id)
         self._notify()
 
     def report_rejected(self, node_id: int, error: RaftifyError) -> None:

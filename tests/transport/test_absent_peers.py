@@ -62,7 +62,7 @@ async def test_no_stream_is_opened_to_a_peer_that_is_down(
     assert opened_streams == []
 
 
-async def test_the_delay_between_connection_attempts_grows() -> None:
+async def test_only_the_first_repetition_has_no_delay() -> None:
     node, source = FakeNode(1), LongestDelay()
     stream = PeerStream(
         peer_id=2,
@@ -74,19 +74,19 @@ async def test_the_delay_between_connection_attempts_grows() -> None:
     )
     await node.until(lambda: len(source.delays) >= 4)
     await stream.close(grace=0)
-    assert source.delays[:4] == [0.2, 0.4, 0.5, 0.5]
+    assert source.delays[:4] == [0, 0.25, 0.25, 0.25]
 
 
 async def test_a_peer_that_connects_is_reached_without_delay(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a follower that returns receives nothing for the delay, and campaigns."""
-    monkeypatch.setattr(reconnect_policy, "_RETRY", (0.05, 3600.0))
+    monkeypatch.setattr(reconnect_policy, "_SHORT_PAUSE", (0.05, 3600.0))
     one = await machines.start(1)
     one.transport._source = LongestDelay()
     port = free_port()
     one.transport.update_peers({2: Peer(2, f"127.0.0.1:{port}")})
-    await one.node.until(lambda: one.node.unreachable)
+    await one.node.until(lambda: one.node.down)
     one.transport.send([message(2, 1, index=7)])
     two = await machines.start(2, port=port)
     two.knows(one)

@@ -132,6 +132,7 @@ async def test_a_full_send_queue_drops_messages_and_reports_it(
     one.transport.send([])
     await two.node.until(lambda: len(two.node.received) >= 10)
     assert len(two.node.received) <= 12
+    assert one.node.down == []
 
 
 async def test_a_slow_peer_fills_the_send_queue(machines: Machines) -> None:
@@ -248,7 +249,7 @@ async def test_a_corrupted_batch_is_dropped(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Without a checksum, one flipped bit could change index 9 to 8."""
-    monkeypatch.setattr(reconnect_policy, "_RETRY_REJECTED", (3 * PATIENCE, 3 * PATIENCE))
+    monkeypatch.setattr(reconnect_policy, "_LONG_PAUSE", (3 * PATIENCE, 3 * PATIENCE))
     packed: list[bytes] = []
 
     def pack_and_damage(batch: Sequence[Message], receipt: int) -> bytes:

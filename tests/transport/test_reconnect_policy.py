@@ -9,15 +9,37 @@ import pytest
 from raftify.errors import PeerRejected, PermissionDenied
 from raftify.transport.outgoing.reconnect_policy import Reaction, ReconnectPolicy
 
-SHORT, LONG = (0.05, 0.2), (0.8, 1.2)
+NONE = (0, 0)
+SHORT = (0.05, 0.25)
+LONG = (0.8, 1.2)
 
 
-def test_the_pause_grows_until_the_peer_accepts_a_stream() -> None:
+def test_a_lost_stream_is_opened_again_at_once_but_only_once_a_second() -> None:
     policy = ReconnectPolicy()
-    pauses = [policy.on_connection_lost(now).pause for now in range(4)]
-    assert pauses == [SHORT, (0.05, 0.4), (0.05, 0.5), (0.05, 0.5)]
-    policy.on_connected()
-    assert policy.on_connection_lost(5).pause == SHORT
+    assert [policy.on_connection_lost(now).pause for now in range(3)] == [NONE, SHORT, SHORT]
+    pauses = []
+    for now in (5, 5.5, 6):
+        policy.on_connected()
+        pauses.append(policy.on_connection_lost(now).pause)
+    assert pauses == [NONE, SHORT, NONE]
+
+
+def test_a_peer_is_down_from_the_second_failure_for_a_second() -> None:
+    policy = ReconnectPolicy()
+    reports = [policy.on_connection_lost(now).report_down for now in (10, 10, 10.5, 11.1)]
+    assert reports == [False, True, True, False]
+
+
+def test_a_peer_that_answers_is_not_down() -> None:
+    policy = ReconnectPolicy()
+    policy.on_connection_lost(0)
+    reactions = [
+        policy.on_refused(PermissionDenied("not a member yet"), 0),
+        policy.on_refused(PeerRejected("another cluster"), 0),
+        policy.on_tls_failure("expired", 0),
+        policy.on_stream_error("damaged", 0),
+    ]
+    assert not any(reaction.report_down for reaction in reactions)
 
 
 def test_the_queue_survives_an_outage_of_one_second() -> None:
@@ -48,9 +70,10 @@ def test_failures_and_dropped_messages_share_the_limit_for_reports() -> None:
     assert policy.on_refused(PeerRejected("no"), 0.5).report_unreachable
 
 
-def test_a_rejection_clears_the_queue_and_gets_the_long_pause() -> None:
+def test_a_rejection_clears_the_queue_and_gets_no_long_pause() -> None:
+    """The peer may restart with an empty directory, and then listens only for a short time."""
     error = PeerRejected("another cluster")
-    expected = Reaction(LONG, clear_queue=True, report_unreachable=True, rejection=error)
+    expected = Reaction((0.2, 0.25), clear_queue=True, report_unreachable=True, rejection=error)
     assert ReconnectPolicy().on_refused(error, 0) == expected
 
 
@@ -92,7 +115,7 @@ def test_a_denial_is_a_lost_connection_until_it_lasts_for_a_second() -> None:
     reactions = [policy.on_refused(error, now) for now in (0, 1, 1.5, 2)]
     assert [each.rejection for each in reactions] == [None, None, error, error]
     assert [each.clear_queue for each in reactions] == [False, False, True, True]
-    assert [each.pause[1] for each in reactions] == [0.2, 0.4, 0.5, 0.5]
+    assert [each.pause for each in reactions] == [NONE, SHORT, SHORT, SHORT]
 
 
 def test_only_repeated_stream_errors_get_the_long_pause() -> None:

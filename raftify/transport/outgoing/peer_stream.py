@@ -67,6 +67,7 @@ from raftify.transport.connection.rpc_errors import (
 )
 from raftify.transport.interface import PeerApi
 from raftify.transport.outgoing.reconnect_policy import (
+    NO_PAUSE,
     REPEAT_INTERVAL,
     Pause,
     Reaction,
@@ -149,8 +150,6 @@ class SendQueue:
 #: block the event loop for longer.
 _BATCH_BYTES: Final = 2 << 20
 _MIN_BATCH_BYTES: Final = 64 << 10
-#: The pause after a stream that this node has ended on purpose.
-_NO_DELAY: Final = (0.0, 0.0)
 
 #: The status codes which mean that the peer or the network is down. Any other code is an error
 #: response of a running peer.
@@ -414,7 +413,7 @@ class PeerStream:
     def _on_end(self, error: grpc.aio.AioRpcError | None) -> Pause:
         """React to the end of a stream. `error` is None if the peer has ended it normally."""
         if self._closing or (error is None and self._needs_new_handshake()):
-            return _NO_DELAY
+            return NO_PAUSE
         if error is None:
             return self._on_connection_lost("it closed the stream")
         typed = typed_error_in(error)
@@ -459,3 +458,5 @@ def carry_out(reaction: Reaction, queue: SendQueue, service: PeerApi, peer_id: i
         service.report_rejected(peer_id, reaction.rejection)
     if reaction.report_unreachable:
         service.report_unreachable(peer_id)
+    if reaction.report_down:
+        service.report_down(peer_id)

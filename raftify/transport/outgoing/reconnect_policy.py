@@ -6,23 +6,26 @@ I/O and without a clock, so that `PeerStream` and the simulation run the same co
 passes each failure with the current time, and carries out the `Reaction` that it gets back.
 
 Example: node 2 stops at 10.0 s. The stream to node 2 calls `on_connection_lost`, logs one line,
-and tries again after a random pause. The upper limit of the pause is 0.2 s, then 0.4 s, and from
-then on 0.5 s. Until 11.0 s the queue keeps its messages, because node 2 may only be restarting.
-Each later failure clears the queue. When node 2 accepts a stream, the limit returns to 0.2 s.
+and tries again at once. That fails too, so it reports node 2 as *down*, which can start an
+election. A broken stream alone is not sufficient, because a proxy may have reset it. Further
+attempts follow after short random pauses. Until 11.0 s each failure repeats the report, because a
+late message of node 2 can undo its effect. The queue keeps its messages for the same time, because
+node 2 may only be restarting. Each later failure clears the queue.
 
-A rejection of the handshake (PeerRejected) or a TLS failure usually needs an operator. It clears
-the queue at once, and the next attempt follows after about one second. PermissionDenied is
-different, because it is normal while this node joins. It counts as a lost connection, and is
-reported as a rejection only after the failures have lasted for a second.
+A rejection of the handshake (PeerRejected) or a TLS failure usually needs an operator, and clears
+the queue at once. PermissionDenied is different, because it is normal while this node joins. It
+counts as a lost connection, and is reported as a rejection only after the failures have lasted for
+a second. In all three cases the peer runs, so it is not down.
 
-A peer that answers that it is stopping also counts as a lost connection. Any other error response
-is a *stream error*, and also clears the queue. The first gets a pause of at most 0.2 s, because its
-cause may be a single damaged batch. Another within 5 s gets about one second.
+A peer that answers that it is stopping counts as a lost connection. Any other error response is a
+*stream error*, and also clears the queue. The first gets the short pause, because its cause may be
+a single damaged batch. A repeated one gets a long pause, and so does a TLS failure.
 
 Invariants:
 
 - Each failure leads to another attempt. The policy never gives up a peer.
 - The peer is reported as unreachable at most four times a second.
+- At most one attempt in a second has no pause, also if the peer ends each stream at once.
 - Each PeerRejected is reported to the node, also if it repeats. The node may be able to verify or
   to count a rejection only later, and it limits its log lines itself.
 - A TLS failure or stream error that repeats unchanged is logged once a minute. A different one is
@@ -40,19 +43,23 @@ from raftify.errors import PeerRejected, PermissionDenied, RaftifyError
 #: random pause between them. If the peer connects to this node, the shortest pause is sufficient.
 Pause = tuple[float, float]
 
-#: The pause after the first failure.
-_RETRY: Final = (0.05, 0.2)
-#: The pause after a rejection, a TLS failure or repeated stream errors.
-_RETRY_REJECTED: Final = (0.8, 1.2)
-#: The longest pause while the peer is down, in seconds. It is half of the default election timeout:
-#: after a network failure, a follower must receive a message before it campaigns.
-_MAX_RETRY: Final = 0.5
+#: The most seconds between two attempts to reach an absent or rejecting peer. A node that has lost
+#: its disk learns of its cluster from these calls, so `Discovery` listens for twice this time.
+MAX_CALL_PAUSE: Final = 0.25
+
+NO_PAUSE: Final = (0.0, 0.0)
+_SHORT_PAUSE: Final = (0.05, MAX_CALL_PAUSE)
+#: The pause after a rejection. A contact must not shorten it: two nodes can reject each other.
+_REJECTED_PAUSE: Final = (0.2, MAX_CALL_PAUSE)
+#: The pause after a TLS failure or repeated stream errors.
+_LONG_PAUSE: Final = (0.8, 1.2)
 #: A stream error counts as repeated if the previous one is less than these seconds old. A single
 #: error gets the short pause, because a follower campaigns after an election timeout without
 #: messages, by default one second.
 _ERROR_INTERVAL: Final = 5.0
-#: Seconds for which the queue is kept after the connection was lost: the peer may be restarting.
-_KEEP_QUEUE_SECONDS: Final = 1.0
+#: Seconds after the loss of the connection in which the queue is kept, and the peer is reported as
+#: down.
+_RECENT_SECONDS: Final = 1.0
 #: Minimum seconds between two reports that the peer is unreachable. Raft needs only the first.
 _REPORT_INTERVAL: Final = 0.25
 #: Seconds after which an unchanged error is logged again.
@@ -73,6 +80,8 @@ class Reaction:
     log: bool = False
     #: The error for `PeerApi.report_rejected`; None if there is nothing to report.
     rejection: RaftifyError | None = None
+    #: Call `PeerApi.report_down`.
+    report_down: bool = False
 
 
 class ReconnectPolicy:
@@ -81,8 +90,8 @@ class ReconnectPolicy:
     def __init__(self) -> None:
         #: The time of the first failure since the peer last accepted a stream.
         self._lost_since: float | None = None
-        #: The pause after the next lost connection. Its upper end doubles with each failure.
-        self._retry = _RETRY
+        #: The time of the last attempt without a pause.
+        self._hurried_at = -_RECENT_SECONDS
         self._unreachable_reported_at = -_REPORT_INTERVAL
         self._stream_error_at = -_ERROR_INTERVAL
         #: Is reset by an accepted stream, so that the next TLS failure is logged at once.
@@ -103,22 +112,24 @@ class ReconnectPolicy:
     def on_connected(self) -> None:
         """Record that the peer has accepted a stream."""
         self._lost_since = None
-        self._retry = _RETRY
         self._tls_failures.reset()
 
     def on_connection_lost(self, now: float) -> Reaction:
         """React to a peer that cannot be reached, or that has closed the stream or is stopping."""
         is_first_failure = self.is_connected
+        pause = _SHORT_PAUSE
         if is_first_failure:
             self._lost_since = now
             self._stream_errors.reset()
-        shortest, longest = pause = self._retry
-        self._retry = (shortest, min(2 * longest, _MAX_RETRY))
+            if now - self._hurried_at >= _RECENT_SECONDS:
+                self._hurried_at = now
+                pause = NO_PAUSE
         return Reaction(
             pause,
             clear_queue=self._is_lost_for_long(now),
             report_unreachable=self.may_report_unreachable(now),
             log=is_first_failure,
+            report_down=not is_first_failure and not self._is_lost_for_long(now),
         )
 
     def on_refused(self, error: PeerRejected | PermissionDenied, now: float) -> Reaction:
@@ -128,20 +139,20 @@ class ReconnectPolicy:
         it counts as a lost connection, and is reported only if the failures last for a second.
         """
         if isinstance(error, PeerRejected):
-            return replace(self._drop_messages(_RETRY_REJECTED, now), rejection=error)
-        reaction = self.on_connection_lost(now)
+            return replace(self._drop_messages(_REJECTED_PAUSE, now), rejection=error)
+        reaction = replace(self.on_connection_lost(now), report_down=False)
         return replace(reaction, rejection=error) if self._is_lost_for_long(now) else reaction
 
     def on_tls_failure(self, reason: str, now: float) -> Reaction:
         """React to a failed TLS handshake."""
-        reaction = self._drop_messages(_RETRY_REJECTED, now)
+        reaction = self._drop_messages(_LONG_PAUSE, now)
         return replace(reaction, log=self._tls_failures.is_due(reason, now))
 
     def on_stream_error(self, reason: str, now: float) -> Reaction:
         """React to an error response of the peer: damaged data, different settings, or a bug."""
         is_repeated = now - self._stream_error_at < _ERROR_INTERVAL
         self._stream_error_at = now
-        reaction = self._drop_messages(_RETRY_REJECTED if is_repeated else _RETRY, now)
+        reaction = self._drop_messages(_LONG_PAUSE if is_repeated else _SHORT_PAUSE, now)
         return replace(reaction, log=self._stream_errors.is_due(reason, now))
 
     def may_report_unreachable(self, now: float) -> bool:
@@ -163,7 +174,7 @@ class ReconnectPolicy:
         return Reaction(pause, clear_queue=True, report_unreachable=is_due)
 
     def _is_lost_for_long(self, now: float) -> bool:
-        return self._lost_since is not None and now - self._lost_since > _KEEP_QUEUE_SECONDS
+        return self._lost_since is not None and now - self._lost_since > _RECENT_SECONDS
 
 
 class _RepeatFilter:

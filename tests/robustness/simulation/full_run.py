@@ -9,10 +9,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
-from raftify.testing.fault_injection import ALL_FAULTS as DEFAULT_FAULTS
 from raftify.testing.fault_injection import RunReport, Workload
 from raftify.testing.fault_injection.actors import FinalChecks, Supervisor, workload_clients
-from raftify.testing.fault_injection.context import Actor, Fault, RunContext, draw_run_config
+from raftify.testing.fault_injection.context import (
+    Actor,
+    Fault,
+    RunContext,
+    draw_run_config,
+    sleep_until_end,
+)
+from raftify.testing.fault_injection.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS
 from raftify.testing.fault_injection.kv_store import KeyValueWorkload
 from raftify.testing.fault_injection.runner import run
 from raftify.testing.simulation.observer import Observer
@@ -38,8 +44,24 @@ from tests.robustness.simulation.requests import (
 )
 from tests.robustness.simulation.session_expiry import SessionExpiryNemesis
 from tests.robustness.simulation.watch_client import WatchClient
+from tests.support.simulation import reset_connections
 
-ALL_FAULTS: tuple[tuple[Fault, ...], ...] = (*DEFAULT_FAULTS, REQUESTS)
+
+async def connections_are_reset(context: RunContext, random: Random) -> None:
+    """End the connections to some nodes several times. A second reset can cause a suspicion."""
+    for _ in range(random.randint(1, 6)):
+        for node in context.cluster.running():
+            if random.random() < 0.7:
+                reset_connections(context.cluster, node)
+        await sleep_until_end(context, random.choice([0.005, 0.1, 1.0]))
+
+
+ALL_FAULTS: tuple[tuple[Fault, ...], ...] = (
+    (*NETWORK_FAULTS, connections_are_reset),
+    PROCESS_FAULTS,
+    DISK_FAULTS,
+    REQUESTS,
+)
 
 
 def run_seed(
