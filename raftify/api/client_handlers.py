@@ -175,7 +175,7 @@ class ClientHandlers:
 
             await self._executor.submit(start_log, timeout, leader_only=False)
 
-        return await initialize(self._state, peers, bootstrap, timeout=timeout)
+        return await initialize(self._state, self._discovery, peers, bootstrap, timeout=timeout)
 
     async def get_peers(self, *, timeout: float) -> ClusterView:
         state = self._state

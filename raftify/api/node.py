@@ -56,7 +56,7 @@ from raftify.callers import Caller
 from raftify.cluster.bootstrap import ClusterBootstrap
 from raftify.cluster.changes import MembershipChanger
 from raftify.cluster.discovery import ClusterSettings, Discovery
-from raftify.cluster.open_store import can_campaign_at_start, release_storage
+from raftify.cluster.open_store import release_storage
 from raftify.cluster.own_membership import OwnMembership
 from raftify.cluster.promotion import JoiningMembers
 from raftify.cluster.removal import VoterRemoval
@@ -559,7 +559,7 @@ class RaftNode(Generic[Machine_co]):
             await self._cancel(start, stop, health)
 
     async def _restore_and_listen(self) -> None:
-        """Load the state and start the transport. Campaign at once if `can_campaign_at_start`."""
+        """Load the state and start the transport."""
         await load_state(
             self.context,
             runner=self._runner,
@@ -577,10 +577,6 @@ class RaftNode(Generic[Machine_co]):
         await self.quota.measure()
         await self.context.transport.start(self._peer_handlers)
         self.context.addresses.publish()
-        if not self.state.rival_uid and can_campaign_at_start(
-            self.state, self.storage, self.config
-        ):
-            self._ready_loop.campaign_when_idle()
 
     def _create_coroutines(self) -> dict[str, Coroutine[object, object, None]]:
         """Return the coroutines that run as long as the node, by the name of their task."""
@@ -628,6 +624,7 @@ class RaftNode(Generic[Machine_co]):
         tasks = {n: asyncio.create_task(c, name=f"{name}-{n}") for n, c in coroutines.items()}
         stop = asyncio.create_task(self._stop.wait(), name=f"{name}-stop")
         try:
+            self._bootstrap.on_tick()  # the first questions need not wait for the ticker
             done, _ = await asyncio.wait(
                 [*tasks.values(), stop], return_when=asyncio.FIRST_COMPLETED
             )

@@ -181,6 +181,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         members in `config.initial_peers`. With a `ReservedId` it waits for `join_cluster`,
         `initialize`, or for a member that adds it.
 
+        Before a node leads a new cluster or leads alone, it listens for half a second, except with
+        `MemStorage`. If its old cluster calls, its directory is lost: `run` raises StoreIdMismatch.
+
         Args:
             node_id: unique in the cluster, at least 1. An id is never used again, because the
                 members recognize a removed node by its id.
@@ -479,8 +482,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         not prevent the stop.
 
         Args:
-            handover: False omits the transfer. The others elect a new leader after an election
-                timeout.
+            handover: False omits the transfer. The others elect a new leader when the port has
+                closed.
         """
         check_bool("handover", handover)
         await self._node.quit(handover=handover)

@@ -14,23 +14,24 @@ answer (decision 20). A node is *new* if it has no log and no vote. The first ca
    its name, or its fixed id belongs to another disk.
 4. The node is new, and so are all nodes in its list of addresses. They create a cluster.
 5. Otherwise the node waits, and logs the reason. A new node also waits, instead of joining, if it
-   finds two unrelated clusters. This class sets no time limit for waiting.
+   finds two unrelated clusters. This class sets no time limit for waiting. After a restart, a node
+   campaigns once without an election timeout if no answer names a leader.
 
 Example for case 4: the new nodes a, b and c ask each other. Each computes the same first membership
-(the *plan*), and puts its UID into its answers. Node a has id 1 in the plan. When it has run for
-3 s and all answers have that UID, it writes the first log and campaigns. The nodes b and c write
-the same log when its vote request arrives. If a does not do this, b does it after running for 4 s.
+(the *plan*), and puts its UID into its answers. Node a has id 1 in the plan. When it has listened
+for calls and all answers have that UID, it writes the first log and campaigns. The nodes b and c
+write the same log when its vote request arrives. If a does not do this, b does it a second later.
 
 Before each decision, also in case 1, `SplitBrainCheck` looks for a second cluster with the same
 name.
 
 Invariants:
 
-- A node creates a cluster only if it is in its own list, and if all listed nodes have answered in
-  the last 3 s that they are new and have the same plan. The plan covers the first state of the
-  state machine, because each of these nodes continues with its own one.
-- It creates none for about 10 s after a call that names a cluster, unless the caller answers that
-  it is new. With `Config.initial_peers`, it ignores callers, and need not have run for 3 s.
+- A node creates a cluster only if it is in its own list, and if all listed nodes have just
+  answered that they are new and have the same plan. The plan covers the first state of the state
+  machine, because each of these nodes continues with its own one.
+- It creates none before `Discovery.has_listened`, and none for about 10 s after a call that names a
+  cluster, unless the caller answers that it is new.
 - It creates none with `Config.learner`, if its settings forbid that, or if its directory still has
   the log of an earlier member.
 - A node with a log or a vote never creates a cluster. A node with a log joins no other cluster.
@@ -45,7 +46,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import replace
 from typing import Final
 
-from raftify.cluster.discovery import ClusterSettings, Discovery, store_of
+from raftify.cluster.discovery import MAX_LISTEN, ClusterSettings, Discovery, store_of
 from raftify.cluster.first_membership import first_membership, with_ids
 from raftify.cluster.join import ask_to_join
 from raftify.cluster.own_membership import OwnMembership
@@ -65,14 +66,6 @@ from raftify.peers import DiscoveryAnswer, InitialRole, Membership, Peer
 from raftify.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.wire.report import RunningState
 
-#: Seconds for which a new node listens for calls before it creates a cluster. Answers that are
-#: older than this do not count for the creation. Otherwise the node could count the earlier answer
-#: of a node that has created a cluster since, has lost its disk, and has started as a new node
-#: again.
-_LISTEN: Final = 3.0
-#: Seconds for which the only voter of a cluster listens for calls before it leads. If the machine
-#: belongs to another cluster, its members call this address once a second.
-_LISTEN_BEFORE_LEADING: Final = 1.5
 #: Seconds between two requests to join.
 _JOIN_INTERVAL: Final = 1.0
 #: Seconds after which a node gives up if another machine uses its name, in addition to two election
@@ -118,8 +111,10 @@ class ClusterBootstrap:
         self._split_brain = split_brain
         #: The program has set the id of this node, or gets it from `Raft.request_id`.
         self._has_fixed_id = settings.initial_peers is not None or not settings.addresses
-        #: The time of the event loop at the first tick.
-        self._started_at = 0.0
+        #: The term at a restart, until the node has had a leader or has campaigned early. A
+        #: recovered cluster needs the election timeout to hear of its predecessor.
+        may_hurry = not discovery.is_new() and not self._state.membership.predecessor_uids
+        self._restart_term = context.raw.term if may_hurry else None
         #: When the reason for waiting is logged next, and with which level.
         self._log_at = 0.0
         self._wait_level = logging.INFO
@@ -141,8 +136,6 @@ class ClusterBootstrap:
         return self.discovery.is_new() and not is_alone
 
     def on_tick(self) -> None:
-        if not self._started_at:
-            self._started_at = asyncio.get_running_loop().time()
         self.discovery.on_tick()
         self.decide()
 
@@ -155,14 +148,15 @@ class ClusterBootstrap:
         if state.running is not RunningState.RUNNING or is_busy:
             return
         answers = self.discovery.answers()
-        running_seconds = asyncio.get_running_loop().time() - self._started_at
-        self._split_brain.check(answers, has_listened=running_seconds >= _LISTEN_BEFORE_LEADING)
+        self._split_brain.check(answers)
         if self.discovery.has_leader():
+            self._restart_term = None
             self._wait_for("")
             self._check_settings()
             return
         is_new = self.discovery.is_new()
         if not is_new:
+            self._campaign_after_restart(answers.values())
             # Any program can make this node ask an address. A member ignores such answers.
             answers = {a: answer for a, answer in answers.items() if self.discovery.is_listed(a)}
         self._record_addresses(answers.values())
@@ -186,6 +180,24 @@ class ClusterBootstrap:
             self._create_or_wait()
         else:
             self._wait_for_leader(state.membership, answers, state.node_id)
+
+    def _campaign_after_restart(self, answers: Iterable[DiscoveryAnswer]) -> None:
+        """Skip the first election timeout, when the answers show no reason to wait.
+
+        An earlier campaign could depose a working leader. It could also revive a cluster that
+        `raftify-cli recover` has replaced, before `SplitBrainCheck` has found the successor.
+        """
+        state = self._state
+        if self._context.raw.term != self._restart_term or not self.discovery.has_asked_all():
+            return
+        self._restart_term = None
+        has_objection = any(
+            answer.leader_id not in (INVALID_ID, state.node_id)
+            or answer.membership.cluster_uid not in ("", state.cluster_uid)
+            for answer in answers
+        )
+        if state.may_campaign_early and not has_objection:
+            self._ready_loop.campaign_when_idle()
 
     def _check_settings(self) -> None:
         """Log once if the settings allow a second cluster, or contradict this node's role."""
@@ -294,8 +306,9 @@ class ClusterBootstrap:
         if not self._settings.addresses:
             return
         plan, missing = self._plan()
-        loop, state, settings = asyncio.get_running_loop(), self._state, self._settings
-        answers = self.discovery.answers(max_age=_LISTEN).values()
+        state = self._state
+        settings = self._settings
+        answers = self.discovery.answers(max_age=MAX_LISTEN).values()
         callers = self._callers_with_data()
         if plan is None:
             is_rejected = any(map(self.discovery.rejections.get, self.discovery.addresses))
@@ -327,8 +340,19 @@ class ClusterBootstrap:
             self._wait_for(self._explain_other_plans(), needs_operator=True)
         elif not all(a.planned_uid for a in answers):
             self._wait_for("the other new nodes; their logs contain the reason")
-        elif loop.time() - self._started_at >= _LISTEN or settings.initial_peers is not None:
-            self._create(plan, loop.time() - self._started_at)
+        elif not self._has_fresh_answers():
+            self._wait_for(f"answers of all new nodes within {self.discovery.listen_seconds:g} s")
+        elif self.discovery.has_listened():
+            self._create(plan)
+
+    def _has_fresh_answers(self) -> bool:
+        """Return True if no node of the plan can have created another cluster since its answer.
+
+        A node can answer that it is new, and then restart with another list of addresses. It then
+        listens again before it creates a cluster. So an answer is valid for the time of listening.
+        """
+        plan, _ = self._plan(max_age=self.discovery.listen_seconds)
+        return plan is not None
 
     def _explain_other_plans(self) -> str:
         """Return the possible reasons why the new nodes have different plans."""
@@ -342,17 +366,17 @@ class ClusterBootstrap:
             "different snapshots, as with gzip, implement `digest`"
         )
 
-    def _create(self, plan: Membership, running_seconds: float) -> None:
+    def _create(self, plan: Membership) -> None:
         """Create the cluster `plan`, or take an id in it and wait for the node that creates it.
 
-        Node 1 of the plan creates it after `_LISTEN` seconds. The settings of node 1 can forbid
+        Node 1 of the plan creates it when it has listened. The settings of node 1 can forbid
         that (`create=False`), so node 2 does it after one more second, and so on. Each node counts
         from its own start. The nodes of a static cluster all start their logs at once.
         """
         own = self._find_own(plan)
         assert own is not None
         is_static = self._settings.initial_peers is not None
-        if is_static or running_seconds >= _LISTEN + own.node_id - 1:
+        if is_static or self.discovery.has_listened(extra_seconds=own.node_id - 1):
             names = ", ".join(peer.address for peer in plan.peers.values())
             self._logger.info("creating a cluster of %s", names)
             self._start(self._adopt(plan, own, creates=True), "create a cluster")
@@ -365,15 +389,10 @@ class ClusterBootstrap:
         return next((p for p in membership.peers.values() if store_of(p) == own), None)
 
     def _callers_with_data(self) -> list[str]:
-        """Return the callers of existing clusters. While there are any, this node creates none.
-
-        With `initial_peers`, all nodes know the whole cluster. Other callers do not matter.
-        """
-        if self._settings.initial_peers is not None:
-            return []
+        """Return the callers of existing clusters. While there are any, this node creates none."""
         # A caller that answers that it is new has no data. It calls because it has taken its id in
         # a planned cluster.
-        found = self.discovery.answers(max_age=_LISTEN)
+        found = self.discovery.answers(max_age=MAX_LISTEN)
         return [a for a in self.discovery.callers() if a not in found or not found[a].is_new]
 
     def planned_uid(self) -> str:
@@ -383,14 +402,14 @@ class ClusterBootstrap:
         plan, _ = self._plan()
         return "" if plan is None else plan.cluster_uid
 
-    def _plan(self) -> tuple[Membership | None, str]:
+    def _plan(self, max_age: float = MAX_LISTEN) -> tuple[Membership | None, str]:
         """Return the first membership of the cluster that this node would create, and "".
 
         If there is none yet, return None and a text that says what the node waits for. All new
-        nodes compute the same membership from the same answers.
+        nodes compute the same membership from the same answers, of at most `max_age` seconds.
         """
         settings, discovery = self._settings, self.discovery
-        answers = discovery.answers(max_age=_LISTEN)
+        answers = discovery.answers(max_age=max_age)
         # Behind some routers, a node cannot reach its own address.
         nodes = {self._state.address: self._state.own_peer()}
         nodes.update((a, discovery.with_store_id(answer.node)) for a, answer in answers.items())
@@ -534,8 +553,8 @@ class ClusterBootstrap:
 
         Args:
             first_log: see `ReadyLoop.first_log`.
-            creates: start the log now, and campaign. In a static cluster, only the node with
-                `InitialRole.LEADER` campaigns immediately.
+            creates: start the log now, and campaign. If a node has `InitialRole.LEADER`, only that
+                node campaigns immediately.
         """
         state, context = self._state, self._context
         identity = replace(state.identity, node_id=node_id)
@@ -556,9 +575,9 @@ class ClusterBootstrap:
             )
             self._ready_loop.first_log = first_log
             if creates and first_log is not None:
-                static = self._settings.initial_peers
-                is_leader = static is None or static[node_id].initial_role is InitialRole.LEADER
-                self._ready_loop.bootstrap(raw, first_log, campaign=is_leader)
+                static = self._settings.initial_peers or {}
+                chosen = [i for i in static if static[i].initial_role is InitialRole.LEADER]
+                self._ready_loop.bootstrap(raw, first_log, campaign=not chosen or node_id in chosen)
 
         writing = await context.loop_executor.submit(assign, self._timeout, leader_only=False)
         try:

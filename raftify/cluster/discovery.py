@@ -17,7 +17,9 @@ So a healthy cluster whose settings list only the addresses in its membership ha
 `initial_size`, DNS names in the settings are replaced by their addresses.
 
 Example: node a has lost its disk, and lists only its own address. The leader b misses a, and asks
-its address. So a records b as a caller, asks b in return, and learns of its cluster.
+its address. So a records b as a caller, asks b in return, and learns of its cluster. Members call
+an absent peer several times a second. So a node *listens* for a short time after its start, before
+it creates a cluster or leads one alone (`has_listened`).
 
 The store ids of the data directories are secret, but the nodes that create a cluster must exchange
 them. So a new node puts its store id into its questions, only to the addresses in its settings.
@@ -46,14 +48,20 @@ from raftify.errors import ConfigError, PeerRejected, PermissionDenied, RaftifyE
 from raftify.node.context import NodeContext
 from raftify.peers import DiscoveryAnswer, Peer, Peers, fingerprint, reachable_address
 from raftify.storage.log_state import BOOTSTRAP_INDEX, RECOVERY_TERM_STEP
+from raftify.storage.memory import MemStorage
 from raftify.transport.interface import RemoteNode
+from raftify.transport.outgoing.reconnect_policy import MAX_CALL_PAUSE
 from raftify.transport.protocol.handshake import is_same_secret
 
 #: Seconds between two questions to the same address.
 _INTERVAL: Final = 1.0
 #: Seconds between the first rounds of questions of a new node, and the number of these rounds.
-_FAST_INTERVAL: Final = 0.2
-_FAST_ROUNDS: Final = 25
+_FAST_INTERVAL: Final = 0.05
+_FAST_ROUNDS: Final = 50
+#: The range of `Discovery.listen_seconds`. The lower end allows for the pause between two calls of
+#: a member, and for the same time to connect.
+_MIN_LISTEN: Final = 2 * MAX_CALL_PAUSE
+MAX_LISTEN: Final = 3.0
 #: Number of rounds between two DNS queries of a leader.
 _DNS_ROUNDS: Final = 30
 #: The key of the task for the DNS query in `Discovery._asking`, whose other keys are addresses.
@@ -123,7 +131,8 @@ class _Connections:
 class Discovery:
     """Keeps the latest answer of each address, and answers the questions of other nodes."""
 
-    #: Called after each answer. `RaftNode._connect_parts` sets it, and `plan`.
+    #: Called when a question has ended, with or without an answer. `RaftNode._connect_parts` sets
+    #: it, and `plan`.
     on_answer: Callable[[], None]
     #: Returns the `planned_uid` for this node's own answers.
     plan: Callable[[], str]
@@ -139,8 +148,15 @@ class Discovery:
         self._has_certified_names = tls is not None and bool(tls.node_name)
         #: Identifies this process in answers, because it can be reached at several addresses.
         self.process_id = f"{random.getrandbits(64):016x}"
+        #: Seconds for which this node listens. Slow links need more, and have a longer timeout.
+        self.listen_seconds = min(max(context.config.election_timeout / 2, _MIN_LISTEN), MAX_LISTEN)
+        self._is_durable = not isinstance(context.storage, MemStorage)
+        #: The time of the event loop at the first tick.
+        self._started_at: float | None = None
         self._next_round = 0.0
         self._rounds = 0
+        #: The addresses at which a question has ended, as long as this node asks them.
+        self._asked: set[str] = set()
         self._received: dict[str, _Received] = {}
         #: By address: why it has rejected the last question, for example because its cluster has
         #: another name, or why its DNS query has failed.
@@ -184,7 +200,8 @@ class Discovery:
             node=node,
             is_new=self.is_new(),
             planned_uid=self.plan(),
-            leader_id=state.leader_id,
+            # A learner keeps the id of a dead leader, because it never campaigns.
+            leader_id=state.leader_id if self.has_leader() else INVALID_ID,
             leader_address=state.leader_address,
             membership=membership,
             is_yielding=self.is_unused() or bool(self.working_predecessors),
@@ -246,6 +263,8 @@ class Discovery:
             address = reachable_address("address", address)
         except ConfigError:
             return
+        if address == self._state.address:
+            return  # this node does not ask itself, so `has_listened` would wait for it
         if address not in self._callers:
             self._next_round = 0.0  # ask it at the next tick
         if address in self._callers or len(self._callers) < _MAX_CALLERS:
@@ -276,9 +295,27 @@ class Discovery:
         state = self._state
         return state.is_leader or (state.leader_id != INVALID_ID and not self._raw.is_leader_silent)
 
+    def has_listened(self, *, extra_seconds: float = 0.0) -> bool:
+        """Return True if the members of another cluster have had the time to call and to answer.
+
+        This cannot help while they are down, or while they have an old address of this node. A node
+        with `MemStorage` does not listen: it promises no durability, and tests should start fast.
+        """
+        if self._started_at is None:
+            return False
+        seconds = extra_seconds + (self.listen_seconds if self._is_durable else 0.0)
+        has_waited = asyncio.get_running_loop().time() - self._started_at >= seconds
+        return has_waited and self._asked.issuperset(self._callers)
+
+    def has_asked_all(self) -> bool:
+        """Return True if each address has answered a question, or has failed to do so."""
+        return self._asked >= self._addresses_to_ask()
+
     def on_tick(self) -> None:
         """Start a round of questions if it is due. Close old and unused connections."""
         now = asyncio.get_running_loop().time()
+        if self._started_at is None:
+            self._started_at = now
         if now < self._next_round:
             return
         # New nodes usually start together. They find each other faster with more questions.
@@ -295,6 +332,7 @@ class Discovery:
         if self._settings.initial_size is not None and needs_names and _DNS not in self._asking:
             self._start(_DNS, self._resolve())
         wanted = self._addresses_to_ask()
+        self._asked &= wanted
         for address in sorted({*wanted, *self._connections} - self._asking.keys()):
             old = self._connections.get(address)
             if old is not None and (address not in wanted or now >= old.close_at):
@@ -367,11 +405,11 @@ class Discovery:
             # Use a new connection next time: a certificate may have been replaced by then.
             self._connections[address].close_at = now
         except RaftifyError:
-            # The node is unreachable. Its last answer remains until it expires.
-            return
+            pass  # The node is unreachable. Its last answer remains until it expires.
         else:
             self.rejections.pop(address, None)
             self._received[address] = _Received(answer, now)
+        self._asked.add(address)
         self.on_answer()
 
     async def _call(self, address: str, name: str = "") -> DiscoveryAnswer:

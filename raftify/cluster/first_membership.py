@@ -27,6 +27,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from hashlib import sha256
 
+from raftify.cluster.discovery import Discovery
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Snapshot
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected
@@ -97,6 +98,7 @@ def with_ids(nodes: Iterable[Peer], initial_peers: Peers | None) -> list[Peer]:
 
 async def initialize(
     state: NodeState,
+    discovery: Discovery,
     peers: Peers,
     bootstrap: Callable[[Snapshot, float], Awaitable[None]],
     *,
@@ -109,11 +111,13 @@ async def initialize(
     deadline = Deadline(timeout)
     _check_members(state, peers)
     first = first_membership(state.identity.cluster_id, peers.values())
-    await state.wait_until(
-        lambda: state.running is RunningState.RUNNING,
-        timeout=timeout,
-        what="the start of the node with `run`",
-    )
+
+    def may_continue() -> bool:
+        # A program can make this call at each start. After a lost disk, its members call first.
+        is_running = state.running is RunningState.RUNNING
+        return is_running and (bool(state.cluster_uid) or discovery.has_listened())
+
+    await state.wait_until(may_continue, timeout=timeout, what="the start of the node with `run`")
     if not _is_same_cluster(state, peers, first.cluster_uid):
         try:
             await bootstrap(bootstrap_state(first).snapshot, deadline.remaining())

@@ -18,8 +18,8 @@ identifies this directory to the cluster. It also gets a first log if a node of 
 creates a cluster alone, with or without a snapshot. A node of `Raft.open` gets its first log only
 when it runs.
 
-Smaller functions open LMDB or RocksDB by name, derive the `ClusterSettings` for `Raft.bootstrap`,
-and decide whether a node campaigns at once at its start.
+Smaller functions open LMDB or RocksDB by name, and derive the `ClusterSettings` for
+`Raft.bootstrap`.
 
 Invariants:
 
@@ -53,8 +53,7 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.node.snapshots import open_archive
-from raftify.node.state import NodeState
-from raftify.peers import Address, InitialRole, Membership, Peer, ReservedId, label_of
+from raftify.peers import Address, Membership, Peer, ReservedId, label_of
 from raftify.storage.interface import StableStorage, StoreIdentity
 from raftify.storage.lmdb.storage import LmdbStorage
 from raftify.storage.records.directory import has_log_set_aside
@@ -331,18 +330,3 @@ def _initial_membership(
             return Membership()
     own = Peer(node_id, address) if peers is None else peers[node_id]
     return first_membership(config.cluster_id, [replace(own, store_id=store_id)])
-
-
-def can_campaign_at_start(state: NodeState, storage: StableStorage, config: Config) -> bool:
-    """Return True if this node may campaign immediately, without an election timeout.
-
-    That is the case for the only voter. It is also the case if `Config.initial_peers` gives this
-    node `InitialRole.LEADER`, and its log has no entry after its snapshot, as at the first start.
-    """
-    node_id = state.node_id
-    if state.membership.conf_state.voters == (node_id,):
-        return True
-    is_new = storage.last_index() == storage.latest_snapshot().metadata.index
-    peers = initial_peers_of(config)
-    own = peers.get(node_id) if peers is not None else None
-    return is_new and own is not None and own.initial_role is InitialRole.LEADER

@@ -24,8 +24,9 @@ Invariants:
 - An answer is trusted if its address is in the settings or in the membership. If this node's
   cluster has one voter, or the node lists only itself, an answer from another address is also
   trusted. The cluster in that answer must contain this machine.
-- After a restart, the only voter of a cluster leads only when it has waited 1.5 s for calls of
-  another cluster, if its settings have addresses or if it was just recovered.
+- The only voter of a cluster leads only after `Discovery.has_listened`. That holds at each start,
+  because an earlier one may have created a second cluster while the other members were down.
+- If its log has no write yet, the only voter stops with an error when it finds a rival.
 - A node may lead again when the other cluster is no longer a rival. The only voter of a cluster may
   not until its restart, unless the rival was a predecessor.
 - The node stops with an error if a cluster that was recovered from its own (a *successor*) answers
@@ -46,10 +47,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from raftify.cluster.discovery import ClusterSettings, Discovery, store_of
-from raftify.errors import PeerRejected, RaftifyError, StorageError
+from raftify.errors import PeerRejected, RaftifyError, StorageError, StoreIdMismatch
 from raftify.node.context import NodeContext
 from raftify.node.loop.ready_loop import ReadyLoop
 from raftify.peers import DiscoveryAnswer
+from raftify.storage.log_state import BOOTSTRAP_INDEX
 
 #: The value of `NodeState.rival_uid` while the only voter of a cluster listens for calls after its
 #: start. Like the UID of a rival, it keeps the node from campaigning.
@@ -65,7 +67,8 @@ _YIELD_SECONDS: Final = 20.0
 class SplitBrainCheck:
     """Sets `NodeState.rival_uid`.
 
-    It calls `on_failed(error)` if `raftify-cli recover` has replaced this node's cluster.
+    It calls `on_failed(error)` if `raftify-cli recover` has replaced this node's cluster, or if
+    this node has just created a cluster beside its real one.
     """
 
     def __init__(
@@ -92,20 +95,15 @@ class SplitBrainCheck:
         #: By address: the time since which a successor with several voters has a leader, and does
         #: not yield.
         self._unyielding_since: dict[str, float] = {}
-        is_alone = state.membership.conf_state.voters == (state.node_id,)
-        if is_alone and (settings.addresses or discovery.is_unused()):
+        if state.is_only_voter:
             state.rival_uid = _UNKNOWN
 
     def has_rival(self) -> bool:
         """Return True if this node has found a cluster that stops it from leading."""
         return self._state.rival_uid not in ("", _UNKNOWN)
 
-    def check(self, answers: Mapping[str, DiscoveryAnswer], *, has_listened: bool) -> None:
-        """Update `NodeState.rival_uid` from `answers`, and step down if there is a rival.
-
-        Args:
-            has_listened: the node has run long enough for the members of another cluster to call.
-        """
+    def check(self, answers: Mapping[str, DiscoveryAnswer]) -> None:
+        """Update `NodeState.rival_uid` from `answers`, and step down if there is a rival."""
         state, own_uid = self._state, self._state.cluster_uid
         if self._discovery.has_leader():
             self._works_until = asyncio.get_running_loop().time() + _ELECTION_SECONDS
@@ -142,15 +140,14 @@ class SplitBrainCheck:
         for uid in sorted(self._reported_clusters - reported):
             self._report(uid, answers, is_rival=False)
         if not rival and state.rival_uid == _UNKNOWN:
-            if has_listened:
+            if self._discovery.has_listened():
                 state.rival_uid = ""
                 self._ready_loop.campaign_when_idle()
             return
         if rival and rival != state.rival_uid:
-            self._report(rival, answers, is_rival=True)
+            self._on_rival(rival, answers)
         elif state.rival_uid and not rival:
-            is_alone = state.membership.conf_state.voters == (state.node_id,)
-            if is_alone and state.rival_uid not in predecessors:
+            if state.is_only_voter and state.rival_uid not in predecessors:
                 return  # The other cluster is only down, and its clients may come back.
             self._logger.info("cluster %s does not answer: leading is allowed", state.rival_uid)
         state.rival_uid = rival
@@ -173,15 +170,33 @@ class SplitBrainCheck:
         self, answers: Mapping[str, DiscoveryAnswer], credible: Sequence[str]
     ) -> set[str]:
         """Update and return `Discovery.working_predecessors`. An election does not change them."""
-        leaders = (a for a in answers.values() if a.leader_id and a.leader_id == a.node.node_id)
         working = self._discovery.working_predecessors
-        working.update(answer.membership.cluster_uid for answer in leaders)
+        # The answer of a follower is sufficient. Its leader can stop before this node has asked it.
+        working.update(a.membership.cluster_uid for a in answers.values() if a.leader_id)
         working.intersection_update(credible, self._state.membership.predecessor_uids)
         return working
 
+    def _on_rival(self, uid: str, answers: Mapping[str, DiscoveryAnswer]) -> None:
+        """Report a new rival. Stop if this node has no data that an operator could need."""
+        state = self._state
+        # The entry after the first membership is the empty one of the first leader.
+        has_writes = self._context.raw.last_index > BOOTSTRAP_INDEX + 1
+        if has_writes or not state.is_only_voter or state.membership.predecessor_uids:
+            self._report(uid, answers, is_rival=True)
+            return
+        error = StoreIdMismatch(
+            f"{state.label} has started a new cluster, but this machine is a member of the cluster "
+            f"at {_addresses_of(uid, answers)}. Its data directory was probably lost, or is not "
+            "mounted. It has accepted no write. Start it with the old directory. If that is lost, "
+            "use an empty one with `Raft.open` and the addresses of all members. Or remove the old "
+            "id with `raftify-cli member remove`, and join with an empty directory, "
+            "`Raft.request_id` and `join_cluster`"
+        )
+        self._on_failed(error)
+
     def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
         """Log an error that says where the cluster `uid` runs, and what the operator must do."""
-        where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
+        where = _addresses_of(uid, answers)
         state = self._state
         effect = f"{state.label} does not lead and accepts no writes"
         if state.leader_id and not state.is_leader:
@@ -261,3 +276,8 @@ class SplitBrainCheck:
             except StorageError as error:  # a failed write must not prevent the stop
                 self._logger.warning("prevent the restart of this node yourself: %s", error)
         self._on_failed(PeerRejected(reason))
+
+
+def _addresses_of(uid: str, answers: Mapping[str, DiscoveryAnswer]) -> str:
+    """List the addresses that have answered for the cluster `uid`."""
+    return ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))

@@ -52,9 +52,7 @@ class Inverse(AbstractStateMachine):
 
 
 @pytest.fixture
-def options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    monkeypatch.setattr("raftify.cluster.bootstrap._LISTEN", 0.15)
-    monkeypatch.setattr("raftify.cluster.bootstrap._LISTEN_BEFORE_LEADING", 0)
+def options(tmp_path: Path) -> dict[str, Any]:
     address = free_address()
     return {"address": address, "cluster": [address], "data_dir": tmp_path, "config": CONFIG}
 

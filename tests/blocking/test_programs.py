@@ -19,7 +19,6 @@ assert "raftify.blocking" not in sys.modules
 last = ExitStack()
 atexit.register(last.close)  # runs after the handler of raftify
 from raftify import blocking
-raftify.cluster.bootstrap._LISTEN = 0.15  # a faster start
 ME = "127.0.0.1:7171"
 """
 NODE_AND_CLIENT = """

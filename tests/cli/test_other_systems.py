@@ -35,7 +35,6 @@ def import_all(package):
             importlib.import_module(module.name)
 
 import_all(raftify)
-raftify.cluster.bootstrap._LISTEN = 0.15  # a faster start
 logging.disable(logging.WARNING)  # a busy machine causes warnings
 
 def cli(command):

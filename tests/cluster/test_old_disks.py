@@ -232,6 +232,30 @@ async def test_a_working_majority_continues_beside_a_recovered_member(
     assert "acknowledged" in a.machine.entries
 
 
+@with_machines()
+async def test_the_answer_of_a_follower_shows_that_the_old_cluster_works(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    """The recovered node had never heard the leader itself, so the follower stopped for good."""
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    a.crash()
+    await ready(b, c)
+    leader, follower = (b, c) if b.leads else (c, b)
+    for old in (b, c):
+        cluster.network.cut(a.name, old.name, both_ways=True)
+    recover(a)
+    await start(a)
+    assert await can_write(a, "new")
+    cluster.network.reconnect(a.name, follower.name)
+    await cluster.until(lambda: not a.leads)
+    await leader.stop()
+    await asyncio.sleep(15)
+    assert follower.failure is None
+    await start(leader)
+    assert await can_write(follower)
+
+
 @pytest.mark.parametrize("is_mistake", [True, False])
 @with_machines()
 async def test_a_working_majority_continues_if_the_recovered_member_has_led(

@@ -71,8 +71,7 @@ class Machines:
 
 
 @pytest.fixture
-async def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machines]:
-    monkeypatch.setattr("raftify.cluster.bootstrap._LISTEN", 0.5)
+async def machines(tmp_path: Path) -> AsyncIterator[Machines]:
     async with CliProcess() as cli, AsyncExitStack() as stack:
         yield Machines(tmp_path, stack, cli)
 

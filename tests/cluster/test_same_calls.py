@@ -4,11 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 import pytest
 
-from raftify.errors import JoinRejected, NodeRemoved, NodeStopped, NoLeader, OutcomeUnknown
+from raftify import MemStorage, Raft
+from raftify.errors import (
+    ConfChangeRejected,
+    JoinRejected,
+    NodeRemoved,
+    NodeStopped,
+    NoLeader,
+    OutcomeUnknown,
+    StoreIdMismatch,
+)
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.machines import Tally
+from tests.support.ports import free_address
 from tests.support.simulation import simulated, tally
 
 
@@ -112,24 +124,73 @@ async def test_a_member_rejects_the_ticket_of_a_first_node_that_lost_its_disk(
     assert nodes[0].raft.metrics().membership.member_ids() == {1}
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("absent_seconds", [0, 0.5, 5])
 @simulated(0, invariants=False)  # there are two clusters
-async def test_running_members_end_the_cluster_of_a_first_node_that_lost_its_disk(
-    cluster: SimulatedCluster,
+async def test_a_first_node_that_lost_its_disk_stops_before_it_serves_a_call(
+    cluster: SimulatedCluster, absent_seconds: float
 ) -> None:
     first, second, _ = nodes = machines(cluster, 3)
     await start_in_order(cluster, nodes)
     first.crash()
+    await asyncio.sleep(absent_seconds)
+    # A supervisor starts the node again and again, sometimes with another empty directory.
+    for attempt in range(10):
+        if attempt % 2 == 0:
+            first.wipe()
+        first.start()
+        calls = [first.raft.propose(b"lost"), first.raft.query(b"")]
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        assert all(isinstance(outcome, NodeStopped | OutcomeUnknown) for outcome in outcomes)
+        with pytest.raises(StoreIdMismatch):
+            await first.outcome()
+    assert await second.raft.propose(b"kept") == b"kept:1"
+
+
+@simulated(0, invariants=False)  # there are two clusters
+async def test_a_second_cluster_with_writes_keeps_them_and_accepts_no_more(
+    cluster: SimulatedCluster,
+) -> None:
+    """The first node could not hear the others at its start, because they were down."""
+    first, *others = nodes = machines(cluster, 3)
+    await start_in_order(cluster, nodes)
+    for node in nodes:
+        node.crash()
     first.wipe()
-    await asyncio.sleep(5)
     first.start()
-    await cluster.until(lambda: first.running and bool(first.runtime.state.rival_uid), 3)
+    await first.raft.propose(b"in the second cluster")
+    for node in others:
+        node.start()
     await cluster.until(lambda: not first.leads, 1)
+    await first.stop()
+    first.start()
     with pytest.raises(NoLeader):
         await first.raft.propose(b"lost")
-    with pytest.raises(NoLeader):
-        await first.raft.query(b"")
-    assert await second.raft.propose(b"kept") == b"kept:1"
+    assert tally(first).order == ["in the second cluster"]
+
+
+@simulated(0, invariants=False)  # a wiped disk has lost its term
+async def test_initialize_at_each_start_creates_no_second_cluster(
+    cluster: SimulatedCluster,
+) -> None:
+    first, *others = machines(cluster, 3)
+    first.start(1)
+    await first.raft.initialize({1: first.address})
+    for node in others:
+        await cluster.rejoin(node, through=first)
+    first.crash()
+    first.wipe()
+    await asyncio.sleep(5)
+    first.start(1)
+    with suppress(NodeStopped, ConfChangeRejected, OutcomeUnknown):
+        await first.raft.initialize({1: first.address})
+    with pytest.raises(StoreIdMismatch):
+        await first.outcome()
+    assert first.storage.durable.last_index == 0
+
+
+async def test_a_node_in_memory_does_not_listen() -> None:
+    async with Raft.bootstrap(1, free_address(), MemStorage.create(), Tally()) as raft:
+        assert raft._node._discovery.has_listened()
 
 
 @simulated(0)

@@ -69,7 +69,7 @@ async def test_an_old_answer_does_not_allow_a_second_cluster(
     a, b, c = machines = add_machines(cluster)
     for machine in machines:
         machine.start()
-    await asyncio.sleep(0.8)
+    await asyncio.sleep(0.4)  # a still listens
     assert all(machine.runtime._discovery.plan() for machine in machines)
     cluster.network.isolate(a.name)
     a.crash()

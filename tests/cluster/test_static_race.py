@@ -18,9 +18,9 @@ async def test_the_voters_start_their_logs_after_a_learner(
     """They waited for a request for their vote, which a learner never sends."""
     create = ClusterBootstrap._create
 
-    def only_the_learner(finder: ClusterBootstrap, plan: Membership, seconds: float) -> None:
+    def only_the_learner(finder: ClusterBootstrap, plan: Membership) -> None:
         if finder._state.node_id in plan.conf_state.learners:
-            create(finder, plan, seconds)
+            create(finder, plan)
 
     monkeypatch.setattr(ClusterBootstrap, "_create", only_the_learner)
     await cluster.start(2, learners=1, first_leader=first_leader)

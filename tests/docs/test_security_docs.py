@@ -21,7 +21,6 @@ from tests.support.local_cluster import make_config
 from tests.support.machines import Tally
 from tests.support.pages import DOCS
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 GUIDE = DOCS / "operations/security.md"
 

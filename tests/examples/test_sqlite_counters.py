@@ -22,7 +22,6 @@ from raftify.testing import StateMachineSuite
 from tests.support.local_cluster import make_config
 from tests.support.ports import free_address, free_port
 from tests.support.programs import end, program, read_until
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 
 class TestSqliteCounters(StateMachineSuite):

@@ -44,7 +44,6 @@ from raftify.transport.connection.authority import Authority
 from tests.support import certificates
 from tests.support.http import CHUNKED, get, read_until_closed, until
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.reports import report
 
 pytestmark = pytest.mark.real

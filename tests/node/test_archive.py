@@ -15,7 +15,6 @@ from raftify.storage.history.log_archive import ArchiveReader, LogArchive
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
 

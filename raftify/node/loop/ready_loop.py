@@ -138,7 +138,8 @@ class ReadyLoop:
         self._logger = context.logger
         #: The Readies that `LogWriter` has not reported as durable yet, oldest first.
         self._in_flight: deque[_InFlightReady] = deque()
-        self._campaign_requested = False
+        #: The term in which `campaign_when_idle` was called, until the campaign starts.
+        self._campaign_term: int | None = None
         self._election_timeout = context.config.election_timeout
         #: After a lost leadership: when the callers of uncommitted entries get OutcomeUnknown.
         self._unknown_time: float | None = None
@@ -298,18 +299,19 @@ class ReadyLoop:
     def campaign_when_idle(self) -> None:
         """Campaign when all committed entries have been processed and all writes are durable.
 
-        A pending configuration change would prevent the campaign.
+        A pending configuration change would prevent the campaign. The request is dropped if another
+        node starts an election or leads until then.
         """
-        self._campaign_requested = True
+        self._campaign_term = self._raw.term
         self._queue.wake()
 
     def _campaign(self) -> None:
-        reason = self._raw.why_cannot_campaign()
-        if reason is not None:
-            self._logger.debug("node %d does not campaign: %s", self._state.node_id, reason)
-            return
-        self._raw.campaign()
-        self._queue.wake()
+        raw = self._raw
+        if raw.term == self._campaign_term and not raw.leader_id:
+            # Unlike `campaign`, this repeats the request for a rival that has started later.
+            raw.suspect_leader()
+            self._queue.wake()
+        self._campaign_term = None
 
     def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
         """Fail all pending requests. Called when the node stops."""
@@ -335,8 +337,7 @@ class ReadyLoop:
                 self._queue.wake()
                 return
             self._handle_ready(self._raw.ready())
-        if self._campaign_requested and not self._in_flight:
-            self._campaign_requested = False
+        if self._campaign_term is not None and not self._in_flight:
             self._campaign()
 
     def _handle_ready(self, ready: Ready) -> None:

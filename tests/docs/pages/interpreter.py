@@ -13,12 +13,8 @@ import json
 import sys
 from types import ModuleType
 
-from raftify.cluster import bootstrap
-
 
 def run(end_mark: str) -> None:
-    # A new node listens for another cluster first, which would take most of the time.
-    vars(bootstrap).update(_LISTEN=0.5, _LISTEN_BEFORE_LEADING=0.1)
     module = sys.modules["__main__"] = ModuleType("__main__")
     with asyncio.Runner() as runner:
         for request in sys.stdin:

@@ -19,7 +19,6 @@ from examples.matchengine.web.validation import InvalidOrder, parse_json, parse_
 from tests.examples.matchengine.orders import buy, sell
 from tests.support.ports import free_ports
 from tests.support.programs import program, read_until
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 VALID = {"id": "x", "symbol": "AB", "side": "buy", "type": "limit", "price": "1", "quantity": "2"}
 

@@ -20,7 +20,6 @@ from examples.support import web
 from raftify import Config, MemStorage, Peers, Raft
 from raftify.testing import MemoryNetwork
 from tests.examples.matchengine.orders import buy, sell
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
 

@@ -23,7 +23,6 @@ from raftify.transport.connection.authority import issue_from_secret
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
 

@@ -28,7 +28,6 @@ from raftify_objects.store import records
 from raftify_objects.store.replica import Replica
 from tests.node.test_backups import download
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import simulated
 
 ACCOUNTS = definition_of(Bank).fields["accounts"]

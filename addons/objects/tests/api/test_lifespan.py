@@ -17,7 +17,6 @@ from raftify_objects import Node
 from raftify_objects.store.replica import Replica
 from tests.support.ports import free_address
 from tests.support.programs import program
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
 

@@ -13,7 +13,6 @@ from raftify.cli.main import main
 from raftify_objects import Client, Node, State, command
 from raftify_objects.server.node import ServedNode
 from tests.config.test_secret import check_refusal_of_an_open_port, each_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.transport.connection.test_secret_cluster import (
     NEW,
     OLD,

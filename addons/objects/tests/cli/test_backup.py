@@ -19,7 +19,6 @@ from tests.cli.test_backup import (
 )
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.storage.lmdb_layout import flip_at
 
 # ruff: noqa: F811 - the tests use the imported fixture

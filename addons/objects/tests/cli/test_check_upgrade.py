@@ -23,7 +23,6 @@ from raftify_objects import blocking
 from raftify_objects.cli.upgrade import check_upgrade, trial
 from raftify_objects.state import context
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
 

@@ -29,7 +29,6 @@ from raftify_objects.store.pages import PageRequest
 from tests.support.cli_process import CliProcess
 from tests.support.machines import Tally
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]

@@ -23,7 +23,6 @@ from raftify_objects.store.records import SESSIONS, Changes
 from tests.cli.log_directories import create_sample_log
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 
 @dataclass

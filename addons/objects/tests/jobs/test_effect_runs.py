@@ -18,7 +18,6 @@ from raftify import Config
 from raftify_objects import EffectFailure, State, Table, blocking, command, context, effect
 from raftify_objects.problems import ObjectsProblem
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 #: The keys of the runs that have begun, and of those that were cancelled.
 begun: list[str] = []

@@ -16,7 +16,6 @@ from raftify_objects import Client, Locks, Node, blocking
 from tests.monitoring.test_monitoring import statuses
 from tests.support.http import until
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
 

@@ -14,7 +14,6 @@ from raftify import Config
 from raftify_objects import Node, State, blocking, command
 from raftify_objects.testing import Clock, MemoryCluster, upgraded
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 GENERATOR = random.Random()
 FIRST = random.Random(42).random()

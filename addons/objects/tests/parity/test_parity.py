@@ -36,7 +36,6 @@ from raftify_objects.server.node import ServedNode
 from raftify_objects.state.definition import definition_of
 from raftify_objects.testing import Clock, MemoryCluster
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 

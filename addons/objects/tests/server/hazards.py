@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from importlib import import_module
 
 from raftify import Config
-from raftify.cluster import bootstrap
 from raftify_objects import Node, State, Table, command, context
 from raftify_objects.server.node import ServedNode
 
@@ -104,6 +103,5 @@ async def main(address: str, data_dir: str, runner: str) -> None:
 
 
 if __name__ == "__main__":
-    vars(bootstrap).update(_LISTEN=0.15, _LISTEN_BEFORE_LEADING=0)  # a faster start
     # A child cannot import a class of `__main__`, so use this file as a module.
     asyncio.run(import_module("hazards").main(*sys.argv[1:]))

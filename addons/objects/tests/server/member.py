@@ -10,7 +10,6 @@ from dataclasses import replace
 from pkgutil import resolve_name
 
 from raftify import Config, RaftConfig
-from raftify.cluster import bootstrap
 from raftify_objects import Node
 from raftify_objects.server import queries
 from raftify_objects.server.node import ServedNode
@@ -39,6 +38,5 @@ async def main(kind: str, address: str, cluster: str, data_dir: str, runner: str
 
 
 if __name__ == "__main__":
-    vars(bootstrap).update(_LISTEN=0.5, _LISTEN_BEFORE_LEADING=0.1)  # a faster start
     vars(queries).update(_IDLE_SECONDS=10)  # tests count the remaining children
     asyncio.run(main(*sys.argv[1:]))

@@ -16,7 +16,6 @@ from raftify_objects import Node, State, UpgradeRefused
 from raftify_objects.server.node import ServedNode
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc, wait_for_exit
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.real, needs_proc]
 

@@ -25,7 +25,6 @@ from raftify_objects.host.grpc_services import GrpcCall, GrpcMethod
 from raftify_objects.server.node import ServedNode
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 with_children = pytest.mark.skipif(sys.platform == "win32", reason="no child processes")

@@ -31,7 +31,6 @@ from raftify_objects.testing import MemoryCluster
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.process_tree import children
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 
 pytestmark = pytest.mark.real

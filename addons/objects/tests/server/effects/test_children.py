@@ -27,7 +27,6 @@ from raftify_objects.server.node import ServedNode
 from raftify_objects.store.jobs import JobState
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = [
     pytest.mark.real,

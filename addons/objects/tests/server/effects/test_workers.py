@@ -23,7 +23,6 @@ from raftify.errors import CodeUnavailable
 from raftify_objects import Client, Node
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc, program
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = [
     pytest.mark.real,

@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Any
 
 from raftify import Config, QueryFailed
-from raftify.cluster import bootstrap
 from raftify_objects import CommandFailed, Node, State, command, context, effect, query
 from raftify_objects.server.node import ServedNode
 
@@ -165,6 +164,5 @@ async def main(address: str, directory: str, mode: str) -> None:
 
 
 if __name__ == "__main__":
-    vars(bootstrap).update(_LISTEN=0.15, _LISTEN_BEFORE_LEADING=0)  # a faster start
     # A child cannot import a class of `__main__`, so use this file as a module.
     asyncio.run(import_module("buggy").main(*sys.argv[1:]))

@@ -21,7 +21,6 @@ from raftify import Config, QueryFailed
 from raftify_objects import CommandFailed, Node
 from raftify_objects.server.node import ServedNode
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]

@@ -15,7 +15,6 @@ from raftify import Config
 from raftify_objects.server.node import ServedNode
 from raftify_objects.store.pages import PageRequest, RecordPage
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow]

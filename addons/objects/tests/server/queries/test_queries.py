@@ -27,7 +27,6 @@ from raftify_objects.server.children import Pool
 from raftify_objects.store.lmdb.file import LmdbRecords
 from raftify_objects.values.methods import is_failure
 from tests.support.programs import needs_proc, wait_for_exit
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 
 pytestmark = [pytest.mark.real, needs_proc, pytest.mark.asyncio(loop_scope="module")]

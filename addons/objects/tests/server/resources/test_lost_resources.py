@@ -19,7 +19,6 @@ from raftify_objects.leader import watchdog
 from raftify_objects.problems import ObjectsProblem
 from raftify_objects.store.records import FileId
 from raftify_objects.store.replica import Replica
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 from tests.support.storage.other_programs import delete, replace_by_copy
 

@@ -26,8 +26,6 @@ from tests.support.programs import program, read_until
 _PROGRAM = """
 import runpy
 from raftify_objects.server import children
-from raftify.cluster import bootstrap
-vars(bootstrap).update(_LISTEN=0.5, _LISTEN_BEFORE_LEADING=0.1)
 vars(children).update(memory_limit=lambda: 512 << 20, _MAX_DELAY=0.25)
 runpy.run_module("raftify.cli.main", run_name="__main__")
 """

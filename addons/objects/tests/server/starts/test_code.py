@@ -18,7 +18,6 @@ from raftify_objects.server.code import load_same_class, shapes_of
 from raftify_objects.state.definition import definition_of
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc, program, read_until, wait_for_exit
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.real, needs_proc]
 

@@ -14,7 +14,6 @@ from raftify_objects import Node, State, command, query
 from raftify_objects.server import children
 from raftify_objects.server.node import ServedNode
 from tests.support.ports import free_address
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
