@@ -57,20 +57,27 @@ class Cluster:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, program: Program, parent: Path, size: int = 3) -> AsyncIterator[Self]:
-        """Run a new cluster with its data below `parent`. Call `check` at the end."""
+    async def create(cls, program: Program, parent: Path, size: int) -> AsyncIterator[Self]:
+        """Provide a cluster whose nodes do not run yet, with its data below `parent`."""
         with tempfile.TemporaryDirectory(prefix="work-", dir=parent) as directory:
             async with Children() as children:
                 cluster = cls(program, children, Path(directory), size)
                 try:
-                    for index in range(size):
-                        await cluster.start(index)
-                    await cluster.find_leader()
                     yield cluster
-                    await cluster.check()
                 except (ChildFailed, InvalidRun):
                     cluster.print_logs()
                     raise
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, program: Program, parent: Path, size: int = 3) -> AsyncIterator[Self]:
+        """Run a new cluster with its data below `parent`. Call `check` at the end."""
+        async with cls.create(program, parent, size) as cluster:
+            for index in range(size):
+                await cluster.start(index)
+            await cluster.find_leader()
+            yield cluster
+            await cluster.check()
 
     @property
     def leader(self) -> Child:
@@ -136,16 +143,20 @@ class Cluster:
         self.leader_index = next(i for i, s in zip(self.nodes, states, strict=True) if s["leader"])
         self.term = states[0]["term"]
 
+    async def catch_up(self) -> list[NodeState]:
+        """Wait until each running node has applied at least the acknowledged writes."""
+        return await self._until(
+            f"{self.acknowledged:,} applied writes on each node",
+            lambda states: all(s["writes"] >= self.acknowledged for s in states),
+        )
+
     async def check(self) -> None:
         """Wait until each running node has applied exactly the acknowledged writes.
 
         Raises:
             InvalidRun: a node has another number, or the leader has changed since `find_leader`.
         """
-        states = await self._until(
-            f"{self.acknowledged:,} applied writes on each node",
-            lambda states: all(s["writes"] >= self.acknowledged for s in states),
-        )
+        states = await self.catch_up()
         if not self.allows_elections and any(s["term"] != self.term for s in states):
             raise InvalidRun(f"the leader of term {self.term} was replaced: {states}")
         if any(s["writes"] != self.acknowledged for s in states):

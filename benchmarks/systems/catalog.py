@@ -78,13 +78,18 @@ ETCD = System(
 )
 
 
-def from_checkout(directory: Path) -> System:
-    """Return a system that uses the package `raftify` in `directory` with these benchmarks."""
+def command_with_checkout(directory: Path, module: str) -> tuple[str, ...]:
+    """Return a command that runs `module` with the package `raftify` in `directory`."""
     start = (
         f"import runpy, sys; sys.path.insert(0, {str(directory)!r}); import raftify; "
-        "sys.path.append(sys.path.pop(0)); runpy.run_module('benchmarks.node', run_name='__main__')"
+        f"sys.path.append(sys.path.pop(0)); runpy.run_module({module!r}, run_name='__main__')"
     )
-    program = Program((sys.executable, "-c", start))
+    return (sys.executable, "-c", start)
+
+
+def from_checkout(directory: Path) -> System:
+    """Return a system that uses the package `raftify` in `directory` with these benchmarks."""
+    program = Program(command_with_checkout(directory, "benchmarks.node"))
     return System(f"`raft.propose` in {directory.name}", program)
 
 

@@ -2,13 +2,20 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"net/url"
 	"strings"
+	"time"
 
 	"bench/goload"
+	"go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/server/v3/embed"
 )
+
+// A write that a member has forwarded to a dead leader waits for its timeout. The default of 7 s
+// would hide the time of the election.
+const writeTimeout = 200 * time.Millisecond
 
 func urls(address string) []url.URL { return []url.URL{{Scheme: "http", Host: address}} }
 
@@ -37,5 +44,12 @@ func main() {
 		// Term is that of the last applied entry. It is 1 until the first leader has committed one.
 		term := server.Term()
 		return goload.State{Leader: term > 1 && server.Leader() == server.MemberID(), Term: term, Writes: writes}
-	}, nil)
+	}, func() error {
+		ctx, cancel := context.WithTimeout(context.Background(), writeTimeout)
+		defer cancel()
+		_, err := server.Put(ctx, &etcdserverpb.PutRequest{Key: []byte("key"), Value: goload.Payload})
+		return err
+	})
+	// A leader first transfers the leadership.
+	etcd.Close()
 }

@@ -94,7 +94,7 @@ func runRound(inFlight int, seconds float64, write func() error) map[string]any 
 	}
 }
 
-// Serve executes commands until the standard input is closed.
+// Serve executes commands until it gets "quit". benchmarks/pauses/node.py describes "try_write".
 func Serve(state func() State, write func() error) {
 	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	for {
@@ -106,6 +106,13 @@ func Serve(state func() State, write func() error) {
 			result = state()
 		case "write":
 			result = runRound(int(arguments[0].(float64)), arguments[1].(float64), write)
+		case "try_write":
+			if err := write(); err != nil {
+				result = err.Error()
+			}
+		case "quit":
+			Check(output.Encode([]any{request[0], nil, nil}))
+			return
 		case "cpu":
 			var usage syscall.Rusage
 			Check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))

@@ -37,10 +37,13 @@ func main() {
 	config.Logger = logger
 	config.BatchApplyCh = true
 	config.SnapshotThreshold = math.MaxUint64
-	writes := &counter{}
-	node, err := raft.NewRaft(config, writes, cache, store, raft.NewDiscardSnapshotStore(), transport)
+	snapshots := raft.NewDiscardSnapshotStore()
+	isRestart, err := raft.HasExistingState(cache, store, snapshots)
 	goload.Check(err)
-	if setup.Index == 0 {
+	writes := &counter{}
+	node, err := raft.NewRaft(config, writes, cache, store, snapshots, transport)
+	goload.Check(err)
+	if setup.Index == 0 && !isRestart {
 		var servers []raft.Server
 		for _, member := range setup.Addresses {
 			servers = append(servers, raft.Server{ID: raft.ServerID(member), Address: raft.ServerAddress(member)})
@@ -52,4 +55,9 @@ func main() {
 	}, func() error {
 		return node.Apply(goload.Payload, 10*time.Second).Error()
 	})
+	// The library leaves the handover to the program. The node also stops if it fails.
+	if node.State() == raft.Leader {
+		_ = node.LeadershipTransfer().Error()
+	}
+	goload.Check(node.Shutdown().Error())
 }
