@@ -113,8 +113,9 @@ MINUTES = 60
 soak: $(VENV)/.integration ## search for bugs with new seeds; MINUTES=60
 	@scripts/soak.sh $(BIN)/python $(MINUTES) $(FIRST_SEED)
 
-bench: $(VENV)/.bench ## compare the speed with other systems
-	@$(RUN) benchmarks.peers $(ARGS)
+NAME = peers
+bench: $(VENV)/.bench ## compare the speed with other systems; NAME=pauses measures faults
+	@$(RUN) benchmarks.$(NAME) $(ARGS)
 
 # The release check and its parts
 

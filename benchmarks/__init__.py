@@ -1,6 +1,7 @@
 """The programs that measure the figures of the README and the manual.
 
 peers/       the comparison with other systems
+pauses/      the pauses of the writes after a fault, and the duration of a start
 systems/     the programs of the other systems
 node.py      a node and a client of a state machine
 driver.py    starts a cluster, measures it, and checks the measurement

@@ -42,7 +42,6 @@ chaos-objects: $(OBJECTS_VENV)/.integration ## inject faults into workers, holde
 fuzz-objects: $(OBJECTS_VENV)/.fuzz ## fuzz the decoders of the add-on
 	$(RUN) $(OBJECTS_RUNS).fuzz $(ARGS)
 
-NAME = peers
 bench-objects: $(OBJECTS_VENV)/.bench ## compare its speed; NAME=upgrades measures an upgrade
 	@$(RUN) addons.objects.benchmarks.$(NAME) $(ARGS)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections import Counter
 from pathlib import Path
@@ -45,6 +46,28 @@ async def count_samples(tmp_path: Path, module: str, *options: str) -> Counter[s
 async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
     counts = await count_samples(tmp_path, "benchmarks.peers", "--systems", "raftify")
     assert counts == {report.WRITE: 3, report.READ: 3, report.CLIENT_WRITE: 2}
+
+
+@pytest.mark.real
+@pytest.mark.timeout(120)
+@needs_proc
+async def test_the_pauses_are_measured_without_missing_peers(tmp_path: Path) -> None:
+    # The compiler of the peers is not on this path.
+    async with program(
+        "-m", "benchmarks.pauses", "--only", "kill", "restart", "--samples", "1",
+        "--results", str(tmp_path / "results"), "--build-dir", str(tmp_path / "build"),
+        PATH=str(tmp_path),
+    ) as bench:  # fmt: skip
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    (name,) = names_in(tmp_path / "results")
+    results = json.loads((tmp_path / "results" / name).read_text(encoding="utf-8"))
+    samples = results["samples"]
+    rows = [(sample["event"], sample["writer"]) for sample in samples]
+    assert rows == [("kill", "client"), ("kill", "node"), ("restart", "node")]
+    assert all(sample["new_terms"] > 0 for sample in samples)
+    assert any("etcd" in objection for objection in results["objections"])
+    assert processes_of(tmp_path) == []
 
 
 def test_the_pages_get_the_medians_of_a_run_without_objections(tmp_path: Path) -> None:
