@@ -564,7 +564,7 @@ class RaftServiceClient(MembershipChanges):
         endpoints, address = self._endpoints, self._endpoints.seeds[0]
         deadline = endpoints.enter() + seconds
         if not endpoints.has_cluster():
-            # The first node that answers decides to which cluster the client belongs.
+            # If this node names a leader, the client belongs to its cluster from now on.
             await endpoints.ask(address, seconds)
         remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
         try:

@@ -26,11 +26,13 @@ not send or repeat the requests of the user; `LeaderCall` does that.
 
 Invariants:
 
-- The client belongs to the cluster of the first member that answers with the wanted `cluster_id`,
-  if one was given. It sends the name and the unique id of this cluster with each later call, and
-  nodes of other clusters reject the call. It changes only to a *successor* that has a leader, if a
-  search finds no member of the current cluster. A successor was recovered or restored from the
-  client's cluster, or from a common ancestor and with a higher term.
+- The client belongs to the cluster of the first member that names a leader, and has the wanted
+  `cluster_id` if one was given. An answer without a leader does not decide, because it can come
+  from a node that has lost its disk. The client sends the name and the unique id of its cluster
+  with each later call, and nodes of other clusters reject the call.
+- The client changes only to a *successor* that has a leader, if a search finds no member of the
+  current cluster. A successor was recovered or restored from the client's cluster, or from a common
+  ancestor and with a higher term.
 - A node of another program than `program_names` is rejected like a node of another cluster. So the
   client never belongs to the cluster of such a node.
 - The connection to a silent leader is not closed because of its silence alone. Another leader must
@@ -414,8 +416,9 @@ class EndpointTracker:
     def _why_other_cluster(self, view: ClusterView) -> str:
         """Return why the node of `view` does not belong to the client's cluster, or "".
 
-        If the client has no cluster yet, this call binds it to the cluster of `view`. If that
-        cluster is a successor of the client's cluster, the view is kept for `_follow_recovery`.
+        If the client has no cluster yet and `view` names a leader, this call binds the client to
+        the cluster of `view`. If that cluster is a successor of the client's cluster, the view is
+        kept for `_follow_recovery`.
         """
         name, uid = view.cluster_id, view.membership.cluster_uid
         if self._cluster_id and name and name != self._cluster_id:
@@ -428,10 +431,12 @@ class EndpointTracker:
                 f"a node of another cluster with the same name {name!r}: its unique id is {uid}, "
                 f"this client uses the cluster {self._cluster_uid}"
             )
-        if (name and not self._cluster_id) or (uid and not self._cluster_uid):
+        is_news = (name and not self._cluster_id) or (uid and not self._cluster_uid)
+        if is_news and view.leader_id:
             self._bind(self._cluster_id or name, uid)
+            self._membership = view.membership  # the known one can be that of another cluster
         # A node without a UID can be joining a successor, and then reports the term of that one.
-        if uid:
+        if uid and self.has_cluster():
             self._term = max(self._term, view.term)
         return ""
 
@@ -619,6 +624,7 @@ class EndpointTracker:
                 self.without_leader.discard(address)
                 self.record_answer(address, error)
             return None
+        had_cluster = self.has_cluster()
         if rejection := self._rejection_of(view):
             self.without_leader.discard(address)
             self.record_answer(address, rejection)
@@ -641,6 +647,8 @@ class EndpointTracker:
         if leads and (self.leader is None or self._uses_relay()):
             # Use the address that just worked. The membership may have another one.
             self.set_leader(address)
+        if self.has_cluster() and not had_cluster:
+            await self._close_other_clusters()
         return view
 
     async def _try_relay(self, address: str) -> None:
@@ -773,6 +781,19 @@ class EndpointTracker:
             self.forget_leader(address)  # it can be the silent leader
             closing += [self._nodes.pop(address, None), self._relays.pop(address, None)]
         await _close_all(node for node in closing if node is not None)
+
+    async def _close_other_clusters(self) -> None:
+        """Close the connections to the nodes of other clusters that have answered earlier.
+
+        A node checks the caller's cluster only when a stream opens. So it would continue to answer
+        on the stream of a stale read that the client made before it had a cluster.
+        """
+        closing = []
+        for address, (view, _) in self._views.items():
+            is_other = view.membership.cluster_uid not in ("", self._cluster_uid)
+            if is_other and address in self._nodes:
+                closing.append(self._nodes.pop(address))
+        await _close_all(closing)
 
     async def close(self) -> None:
         """Close all connections. Pending requests fail. A second call has no effect."""

@@ -11,7 +11,8 @@ member answers, the next round waits twice as long, so a slow network is no obst
 
 Invariants:
 
-- Before the client knows its cluster, it sends a query only to a node whose view it has accepted.
+- Before the client knows its cluster, it sends a query only to a node whose view it has accepted,
+  and after a search for a cluster that has a leader.
 - An error of the query itself, such as QueryFailed, is final. No other member runs that query.
 - A query that can crash its member stays with that member if it falls silent (`crash_guard.py`).
 """
@@ -133,6 +134,9 @@ class StaleReads:
 
         if not endpoints.has_cluster() and not await answers_question():
             return None
+        if not endpoints.has_cluster():
+            # The node knows no leader. If another cluster has one, the node rejects the query.
+            await endpoints.find_leader(min(patience, deadline.remaining()))
         if (
             guard is not None
             and guard.needs_question(address, asyncio.get_running_loop().time())

@@ -26,9 +26,14 @@ def with_uid(cluster: FakeCluster, uid: str, *predecessors: str) -> FakeCluster:
     return cluster
 
 
+class QueriedTally(Tally):
+    async def query(self, data: bytes) -> bytes:
+        return b"%d" % self.counts[data.decode()]
+
+
 async def second_cluster(first: SimulatedCluster[Tally]) -> SimulatedCluster[Tally]:
     """Start another cluster with the same name on the same network."""
-    second = SimulatedCluster(first.loop, 2, Tally, share_network_with=first)
+    second = SimulatedCluster[Tally](first.loop, 2, QueriedTally, share_network_with=first)
     await second.start(3)
     return second
 
@@ -88,6 +93,59 @@ async def test_the_node_rejects_a_client_of_another_cluster(a: SimulatedCluster[
         await client.propose(b"more")
     assert tally(await a.leader()).order == ["ours", "more"]
     assert all(tally(node).order == [] for node in b.running())
+    await stop_all(b)
+
+
+async def cluster_without_leader(first: SimulatedCluster[Tally]) -> SimulatedCluster[Tally]:
+    """Start a second cluster, of which only node 1 runs."""
+    second = await second_cluster(first)
+    await second.wait_applied()
+    for node in second.running()[1:]:
+        node.crash()
+    await second.until(lambda: second.nodes[1].runtime.state.leader_id == 0)
+    return second
+
+
+@pytest.mark.parametrize("position", [0, 1, 2])
+@simulated()
+async def test_a_cluster_without_a_leader_does_not_bind_a_client(
+    a: SimulatedCluster[Tally], position: int
+) -> None:
+    """The node without a leader answers first."""
+    b = await cluster_without_leader(a)
+    addresses = [a.nodes[2].address, a.nodes[3].address]
+    addresses.insert(position, b.nodes[1].address)
+    async with a.client(*addresses, name="client") as client:
+        for node in a.running():
+            a.network.cut("client", node.name, both_ways=True)
+        assert (await client.get_cluster_view(timeout=30)).leader_id == 0
+        for node in a.running():
+            a.network.reconnect("client", node.name)
+
+        assert await client.propose(b"x", timeout=30) == b"x:1"
+
+        assert a.nodes[1].address in client.addresses()
+        assert b.nodes[2].address not in client.addresses()
+    await stop_all(b)
+
+
+@pytest.mark.parametrize("has_read", [False, True])
+@simulated(machine=QueriedTally)
+async def test_a_stale_read_prefers_the_cluster_that_has_a_leader(
+    a: SimulatedCluster[Tally], has_read: bool
+) -> None:
+    """With `has_read`, the client has an open stream to the node without a leader."""
+    b = await cluster_without_leader(a)
+    await (await a.leader()).raft.propose(b"x")
+    await a.converge()
+    async with a.client(b.nodes[1].address, a.nodes[2].address, name="client") as client:
+        if has_read:
+            a.network.cut("client", a.nodes[2].name, both_ways=True)
+            assert await client.query(b"x", stale=True) == b"0"
+            a.network.reconnect("client", a.nodes[2].name)
+            await client.read_index(timeout=30)
+
+        assert await client.query(b"x", stale=True) == b"1"
     await stop_all(b)
 
 

@@ -119,7 +119,7 @@ class ClientCalls:
         if rejection and rejection.reason is ErrorReason.OTHER_PROGRAM:
             raise rejection
         if not endpoints.has_cluster():
-            raise rejection or NoLeader(f"found no member: {endpoints.describe_answers(started)}")
+            raise rejection or NoLeader(f"found no leader: {endpoints.describe_answers(started)}")
         counts = Counter(stream.address for stream in self._streams.open)
         addresses = [a for a in endpoints.addresses() if counts[a] < MAX_STREAMS_PER_MEMBER]
         if not addresses:
