@@ -56,7 +56,7 @@ from raftify.node.reads import ReadBatcher
 from raftify.node.snapshot_turns import SnapshotTurns
 from raftify.node.snapshots import SnapshotManager
 from raftify.peers import ClusterView, DiscoveryAnswer, Membership, Peers
-from raftify.wire.report import NodeReport
+from raftify.wire.report import NodeReport, RunningState
 
 
 class ClientHandlers:
@@ -120,6 +120,10 @@ class ClientHandlers:
     def propose(self, data: bytes, *, timeout: float, term: int = 0) -> asyncio.Future[bytes]:
         """See `NodeApi.propose`. If `term` is not 0, only the leader of that term appends it."""
         loop = self._state.loop or asyncio.get_running_loop()
+        if self._state.running is RunningState.STOPPING:
+            refused: asyncio.Future[bytes] = loop.create_future()
+            refused.set_exception(self._state.not_appended_error())
+            return refused
         return self._queue.put_proposal(data, loop, loop.time() + timeout, term)
 
     async def read_index(self, *, timeout: float) -> int:

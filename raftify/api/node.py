@@ -15,10 +15,11 @@ not use it directly, but through `Raft`.
    the threads and the storage.
 
 Example: the program calls `quit` on the leader. The node tries to transfer its leadership, waits
-for the results of the proposals in its log, and finishes the queued writes to that log. It fails
-the other pending requests with NodeStopped, and stops its transport. The applier gets some time for
-the committed entries, and `StopSnapshot` saves the state unless the state machine has its own
-files. Then the node closes the storage, and `run` returns.
+for the results of the writes that it has forwarded and of the proposals in its log, and finishes
+the queued writes to that log. It fails the other proposals with NotLeader, so that their callers
+try another node. It fails the remaining requests with NodeStopped, and stops its transport. The
+applier gets some time for the committed entries, and `StopSnapshot` saves the state unless the
+state machine has its own files. Then the node closes the storage, and `run` returns.
 
 If `apply` raises instead, the node omits the transfer, the wait for the writes and the snapshot,
 and `run` raises the StateMachineError. A rejection by the cluster, such as NodeRemoved, is raised
@@ -629,6 +630,7 @@ class RaftNode(Generic[Machine_co]):
                 [*tasks.values(), stop], return_when=asyncio.FIRST_COMPLETED
             )
             self._raise_failure(done - {stop})
+            await self.leader.finish_forwarding(timeout=self.config.election_timeout)
             await self._finish_proposals(tasks.values())
             await self._finish_writes(tasks["storage"])
             # The stop is clean if the log is complete on the disk. A removed node never starts

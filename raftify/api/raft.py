@@ -476,7 +476,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         voter it makes no transfer. A candidate first waits for the result of its election, for at
         most one election timeout. From this call on, the node accepts no leader transfer.
         The proposals that it has appended get their results, unless it applies no entry for an
-        election timeout, or needs more than `Config.shutdown_timeout`. Other pending calls fail
+        election timeout, or needs more than `Config.shutdown_timeout`. Clients and other members
+        send the proposals that it has not appended to another node. Other pending calls fail
         with NodeStopped. The node then takes a snapshot for its next start, within the same limit.
         Returns when the port, the threads and the storage are released. Cancelling this call does
         not prevent the stop.

@@ -14,7 +14,8 @@ long, the caller gets LocalApplyPending, which contains the result.
 
 The calls of clients are *forwarded*. They use a separate connection, and each attempt waits only
 four election timeouts for a leader, so that the client can try another member. If this node leads,
-a client's `propose` or `request` goes directly to its `NodeApi`, and is not repeated here.
+a client's `propose` or `request` goes directly to its `NodeApi`, and is not repeated here. A node
+that stops waits for the writes that it has forwarded, and answers further calls with NoLeader.
 
 When this node learns of a new leader, it checks once whether the former leader still responds. If
 not, it closes the connection, so that the pending requests fail before their deadlines.
@@ -77,6 +78,10 @@ class LeaderClient:
         #: The connections by the leader's id, its address, and whether they are for forwarded
         #: calls.
         self._remotes: dict[tuple[int, str, bool], RemoteNode] = {}
+        #: The tasks of the forwarded writes.
+        self._writes: set[asyncio.Task[bytes]] = set()
+        #: The node stops, and forwards no further call.
+        self._is_finishing = False
 
     async def call(
         self,
@@ -264,7 +269,16 @@ class LeaderClient:
         forwarding = self.forward(send, timeout=timeout, what=what, repeatable=False)
         task = asyncio.get_running_loop().create_task(forwarding)
         self._background.add(task)
+        self._writes.add(task)
+        task.add_done_callback(self._writes.discard)
         return task
+
+    async def finish_forwarding(self, *, timeout: float) -> None:
+        """Forward no further call, and wait for the results of the forwarded writes."""
+        self._is_finishing = True
+        self._state.notify()
+        if self._writes:
+            await asyncio.wait(self._writes, timeout=timeout)
 
     # -- many proposals ---------------------------------------------------------------------
 
@@ -353,10 +367,18 @@ class LeaderClient:
         state.check_loop()
         if state.is_leader and loop.time() < deadline:
             return self.local
+
+        def is_refused() -> bool:
+            return patience is not None and self._is_finishing
+
         with suppress(DeadlineExceeded):
             await state.wait_until(
-                self._has_leader, timeout=max(deadline - loop.time(), 0), what="an election"
+                lambda: self._has_leader() or is_refused(),
+                timeout=max(deadline - loop.time(), 0),
+                what="an election",
             )
+        if is_refused():
+            raise NoLeader(f"this member is stopping: send {what} to another one")
         if not self._has_leader() or loop.time() >= deadline:
             detail = f"; the last error was: {last_error}" if last_error else ""
             raise NoLeader(f"{reason}{detail}. {self._advice_without_leader()}") from last_error

@@ -48,7 +48,7 @@ from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.concurrency.stacks import walk_coroutine
 from raftify.core.types import INVALID_ID, Message, Role
-from raftify.errors import ConfigError, NodeStopped
+from raftify.errors import ConfigError, NodeStopped, NotLeader
 from raftify.errors.timeouts import timed_out
 from raftify.node.call_records import CallRecords
 from raftify.peers import InitialRole, Membership, Peer, node_label
@@ -316,6 +316,10 @@ class NodeState:
         if self.failure is not None:
             return NodeStopped(f"{self.label} stopped because of: {self.failure}")
         return NodeStopped(f"{self.label} is {self.running}")
+
+    def not_appended_error(self) -> NotLeader:
+        """Return the error for a proposal that this node does not append, because it stops."""
+        return NotLeader(f"{self.label} is stopping, and has not appended the proposal")
 
     def explain_delay(self, otherwise: str) -> str:
         """Return the cause of a timeout and the next step. Without a known cause, `otherwise`."""

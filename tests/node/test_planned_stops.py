@@ -12,9 +12,9 @@ import pytest
 
 from raftify.api.raft import Raft
 from raftify.core.types import Role
-from raftify.errors import ConfChangeRejected, ConfigError, NodeStopped, OutcomeUnknown
+from raftify.errors import ConfChangeRejected, ConfigError, NodeStopped, NoLeader, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from tests.support.simulation import membership, simulated
+from tests.support.simulation import membership, simulated, tally
 
 #: Seconds: much longer than a leader transfer, and much shorter than an election timeout.
 SOON = 0.5
@@ -287,3 +287,97 @@ async def test_a_single_node_cannot_transfer_leadership(cluster: SimulatedCluste
     with pytest.raises(ConfChangeRejected, match="none can become leader"):
         await leader.raft.transfer_leader()
     await leader.raft.propose(b"x")
+
+
+async def begin_stop_with_a_proposal_in_the_log(
+    cluster: SimulatedCluster, leader: SimulatedNode
+) -> asyncio.Future[tuple[bytes, None]]:
+    """Let `leader` stop without a transfer. It waits for a proposal, and appends no other one."""
+    for node in cluster.running():
+        node.disk_latency = 0.2
+    appended = asyncio.ensure_future(leader.raft.propose(b"appended"))
+    await cluster.until(lambda: len(leader.runtime._requests.proposals) == 1)
+    stopping = asyncio.create_task(leader.stop(handover=False))
+    await cluster.until(lambda: leader.runtime._requests.is_stopping)
+    return asyncio.gather(appended, stopping)
+
+
+@pytest.mark.parametrize("caller", ["client", "follower"])
+@simulated()
+async def test_a_proposal_in_the_queue_of_a_stopping_leader_goes_to_the_next_leader(
+    cluster: SimulatedCluster, caller: str
+) -> None:
+    leader = await cluster.leader()
+    async with cluster.client(timeout=30) as client:
+        await client.propose(b"first")
+        stopping = await begin_stop_with_a_proposal_in_the_log(cluster, leader)
+        sender = client if caller == "client" else others(cluster, leader)[0].raft
+        queued = asyncio.create_task(sender.propose(b"queued", timeout=30))
+        await cluster.until(lambda: bool(leader.runtime.context.queue.proposals))
+
+        assert await queued == b"queued:1"
+
+    await stopping
+    assert tally(await cluster.leader()).order == ["first", "appended", "queued"]
+
+
+@simulated()
+async def test_a_proposal_that_arrives_after_the_queue_has_closed_goes_to_the_next_leader(
+    cluster: SimulatedCluster,
+) -> None:
+    leader = await cluster.leader()
+    may_close = asyncio.Event()
+    vars(leader.runtime.leader)["close"] = may_close.wait  # the port is still open meanwhile
+    async with cluster.client(timeout=30) as client:
+        await client.propose(b"first")
+        stopping = asyncio.create_task(leader.stop())
+        await cluster.until(lambda: leader.runtime.context.queue._closed is not None)
+        try:
+            assert await client.propose(b"late") == b"late:1"
+        finally:
+            may_close.set()
+    await stopping
+
+
+@simulated()
+async def test_a_stopping_follower_finishes_its_forwarded_writes_and_refuses_new_ones(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    follower = others(cluster, leader)[0]
+    for node in cluster.running():
+        node.disk_latency = 0.2
+    async with cluster.client() as client:
+        relay = client._endpoints.node(follower.address, relay=True)
+        forwarded = relay.propose(b"forwarded", timeout=30)
+        await cluster.until(lambda: len(leader.runtime._requests.proposals) == 1)
+        stopping = asyncio.create_task(follower.stop())
+        await cluster.until(follower.runtime._stop.is_set)
+
+        with pytest.raises(NoLeader):
+            await relay.propose(b"late", timeout=30)
+
+        assert await forwarded == b"forwarded:1"
+    await stopping
+    assert tally(leader).order == ["forwarded"]
+
+
+@simulated()
+async def test_a_stopping_follower_refuses_a_write_that_waits_for_a_leader(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    follower = others(cluster, await cluster.leader())[0]
+    for node in others(cluster, follower):
+        node.crash()
+    await cluster.until(lambda: follower.runtime.state.leader_id == 0)
+    async with cluster.client() as client:
+        waiting = client._endpoints.node(follower.address, relay=True).propose(b"x", timeout=30)
+        await asyncio.sleep(SOON)
+        assert not waiting.done()
+
+        await follower.stop()
+
+        with pytest.raises(NoLeader):
+            await waiting

@@ -187,8 +187,11 @@ class RequestQueue:
         self.reads.expire(now)
 
     def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
-        """Fail all pending requests. Called when the node stops."""
-        self._fail_queued(make_error)
+        """Fail all pending requests. Called when the node stops.
+
+        The queued proposals are not in the log. After NotLeader, their callers try another node.
+        """
+        self._fail_queued(self._state.not_appended_error)
         for read, _ in self._new_reads:
             _fail(read, make_error())
         self._new_reads.clear()

@@ -21,6 +21,8 @@ Invariants:
   not passed on, and fails with Overloaded.
 - A result that is dropped, or too large for a message, becomes OutcomeUnknown.
 - The end of the stream cancels no proposal.
+- After `finish`, no item is passed on. The status of the stream names `last_request_id`, so the
+  caller can send the later items to another node.
 - If a client's entry has a session header, the verified caller is written into it as the owner of
   the session. Only a member can send an item in the name of another caller.
 """
@@ -125,6 +127,8 @@ class ProposeSession:
         self._no_more_requests = False
         #: The node is stopping; see `finish`.
         self._finishing = False
+        #: The id of the last item that may have been passed on, or 0.
+        self.last_request_id = 0
 
     async def serve(self, read: Callable[[], Awaitable[object]]) -> None:
         """Serve the stream until the client has closed it and received all results.
@@ -203,6 +207,9 @@ class ProposeSession:
             while not self._window.enter(len(data)):
                 await self._window.wait()
                 waited = loop.time() - arrival
+            if self._finishing:
+                return
+            self.last_request_id = item.request_id
             timeout = (item.timeout_ms / 1000 or self._default_timeout) - waited
             if timeout <= 0:
                 future = _failed(Overloaded(_WAITED_TOO_LONG))

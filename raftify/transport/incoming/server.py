@@ -84,6 +84,7 @@ from raftify.transport.protocol.authorization import (
 )
 from raftify.transport.protocol.handshake import (
     ACCEPTED_KEY,
+    LAST_REQUEST_KEY,
     LIMIT_KEY,
     Metadata,
     check_messages,
@@ -385,6 +386,8 @@ class RaftServicer(RaftServiceServicer):
                     await session.serve(read_from_machine if is_machine else context.read)
                 finally:
                     self._sessions.discard(session)
+                    last_request = (LAST_REQUEST_KEY, str(session.last_request_id))
+                    context.set_trailing_metadata((last_request,))
 
         await self._run_call(f"{rpc.name}Stream", context, self._other_calls, serve)
 
@@ -464,7 +467,9 @@ class RaftServicer(RaftServiceServicer):
         except Exception:
             self._logger.exception("answering %s failed", name)
             status = grpc.StatusCode.INTERNAL, _INTERNAL_ERROR, ()
-        return await context.abort(*status)
+        code, details, metadata = status
+        # The argument replaces the trailing metadata that `work` has set.
+        return await context.abort(code, details, (*metadata, *context.trailing_metadata()))
 
     def _check_open(self) -> None:
         if self._closing:

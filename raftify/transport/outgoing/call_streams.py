@@ -16,6 +16,9 @@ refusal, such as `PermissionDenied`, C gets that error instead. On a `QueryStrea
 with `PeerUnreachable`, because a read has no effect. It gets `NodeStopped` if the node was
 stopping.
 
+A node that stops names the last id that it has read from the stream. If that is 6 in the example,
+A was still in transit, and fails with `PeerUnreachable`, too.
+
 Each proposal has a deadline, and the node receives the remaining time. One timer for the whole
 stream fails the late proposals: with `DeadlineExceeded` if they were sent, and with
 `PeerUnreachable` if not.
@@ -24,8 +27,8 @@ Invariants:
 
 - A proposal is sent at most once. Only the caller decides on a repetition. If its future is
   cancelled while it waits in the queue, it is not sent.
-- On a `ProposalStream`, a proposal that was sent, and whose result was lost, never gets an error
-  that means "no effect".
+- On a `ProposalStream`, a proposal that the node may have read, and whose result was lost, never
+  gets an error that means "no effect".
 - Each future ends at its deadline or shortly after it, also if the node never answers.
 - A new proposal fails with `Overloaded` while the unsent ones exceed `Config.max_send_queue_bytes`.
   A proposal that is too large for one gRPC message fails alone, with `ProposalTooLarge`.
@@ -68,6 +71,7 @@ from raftify.transport.connection.rpc_errors import (
     write,
 )
 from raftify.transport.protocol.handshake import (
+    LAST_REQUEST_KEY,
     LIMIT_KEY,
     Metadata,
     is_accepted,
@@ -372,12 +376,21 @@ class ProposalStream:
         """
         how = describe(error) if error is not None else "the node closed it"
         stream = f"the {self._ITEM} stream to {self._address}"
-        self._fail_sent(self._LOST(f"{stream} failed before the response arrived ({how})"))
         typed = typed_error_in(error) if error is not None else None
+        if error is not None and isinstance(typed, NodeStopped):
+            self._fail_unread(error)
+        self._fail_sent(self._LOST(f"{stream} failed before the response arrived ({how})"))
         if typed is None or isinstance(typed, NodeStopped):
             # The waiting proposals had no effect, so their callers can try another node.
             raise PeerUnreachable(f"{stream} failed before this {self._ITEM} ({how})")
         raise typed
+
+    def _fail_unread(self, status: grpc.aio.AioRpcError) -> None:
+        """Fail the proposals after the last one that the stopping node has read."""
+        for key, last_id in status.trailing_metadata() or ():
+            if key == LAST_REQUEST_KEY and last_id.isdigit():
+                unread = [self._sent.pop(i) for i in list(self._sent) if i > int(last_id)]
+                _fail(unread, PeerUnreachable(f"{self._address} stopped before this {self._ITEM}"))
 
     def _fail_sent(self, error: RaftifyError) -> None:
         sent, self._sent = self._sent, {}

@@ -82,6 +82,9 @@ ACCEPTED_KEY: Final = "raftify-accepted-by"
 #: The largest message that the sender of the metadata accepts (`Config.max_grpc_message_bytes`). It
 #: is in the initial metadata of a response, and in the request of a stream of proposals or queries.
 LIMIT_KEY: Final = "raftify-max-message-bytes"
+#: In the trailing metadata of a stream of proposals or queries: the id of the last item that the
+#: node has read, or 0. The later items had no effect.
+LAST_REQUEST_KEY: Final = "raftify-last-request-id"
 
 #: Longer proofs are cut. A node stores the first proof of a member whose store id is not in the
 #: membership yet, so the caller must not choose the size.
