@@ -114,23 +114,22 @@ class Experiment:
         if client:
             nodes = cluster.nodes.values()
             survivors = [node for node in nodes if not (ends_leader and node is cluster.leader)]
-            groups = {"client": [Writer(client)], "node": [Writer(node) for node in survivors]}
+            # With a writer on each node, the writes alone would use all cores of a small machine.
+            writers = {"client": Writer(client), "node": Writer(random.choice(survivors))}
         else:
-            groups = {"node": [Writer(*cluster.nodes.values())]}
-        writers = [writer for group in groups.values() for writer in group]
-        async with writing(cluster, writers):
+            writers = {"node": Writer(*cluster.nodes.values())}
+        async with writing(cluster, list(writers.values())):
             began = perf_counter()
             await self._cause(cluster, event)
             # The first acknowledgement can be a late one of the former leader.
             for _ in range(2):
-                await asyncio.gather(*(writer.next_write() for writer in writers))
+                await asyncio.gather(*(writer.next_write() for writer in writers.values()))
         if ends_leader:
             await cluster.kill(cluster.leader_index)  # a frozen process still exists
         await cluster.find_leader()
-        for name, group in groups.items():
-            seconds = max(writer.longest_pause(began) for writer in group)
-            errors = [error for writer in group for error in writer.errors] if client else None
-            self._record(event, name, seconds, errors, cluster.term - term)
+        for name, writer in writers.items():
+            errors = writer.errors if client else None
+            self._record(event, name, writer.longest_pause(began), errors, cluster.term - term)
 
     async def _cause(self, cluster: Cluster, event: str) -> None:
         match event:
