@@ -687,7 +687,7 @@ def test_questions_share_a_connection_until_the_node_has_a_leader(
     @with_machines()
     async def schedule(cluster: Cluster) -> None:
         await start(*add_machines(cluster))
-        await asyncio.sleep(3)
+        await asyncio.sleep(12)  # a node that called this one while it was new is asked for 10 s
         assert questions.total() > 5 * len(questions)
         assert closed >= questions.keys()
 
