@@ -181,7 +181,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         members in `config.initial_peers`. With a `ReservedId` it waits for `join_cluster`,
         `initialize`, or for a member that adds it.
 
-        Before a node leads a new cluster or leads alone, it listens for half a second, except with
+        Before a node leads a new cluster or leads alone, it listens for a moment, except with
         `MemStorage`. If its old cluster calls, its directory is lost: `run` raises StoreIdMismatch.
 
         Args:

@@ -341,7 +341,10 @@ class ClusterBootstrap:
         elif not all(a.planned_uid for a in answers):
             self._wait_for("the other new nodes; their logs contain the reason")
         elif not self._has_fresh_answers():
-            self._wait_for(f"answers of all new nodes within {self.discovery.listen_seconds:g} s")
+            self._wait_for(
+                f"answers of all new nodes within {self.discovery.listen_seconds:g} s. If the "
+                "network is slower, increase `tick_interval` on all nodes"
+            )
         elif self.discovery.has_listened():
             self._create(plan)
 
@@ -508,6 +511,8 @@ class ClusterBootstrap:
                 "DATA_DIR` on the one with the newest data",
                 needs_operator=True,
             )
+        elif self._state.is_only_voter and (callers := self.discovery.silent_callers()):
+            self._wait_for(f"an answer of {', '.join(callers)}, which called for another cluster")
         elif silent:
             reason = f"a leader, and for {self._missing_answers(silent)}"
             self._wait_for(reason, is_for_leader=True)

@@ -42,11 +42,12 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final, NamedTuple
 
+from raftify.config.protection import is_loopback
 from raftify.config.tls import MACHINE_NAME
 from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState
 from raftify.errors import ConfigError, PeerRejected, PermissionDenied, RaftifyError
 from raftify.node.context import NodeContext
-from raftify.peers import DiscoveryAnswer, Peer, Peers, fingerprint, reachable_address
+from raftify.peers import Address, DiscoveryAnswer, Peer, Peers, fingerprint, reachable_address
 from raftify.storage.log_state import BOOTSTRAP_INDEX, RECOVERY_TERM_STEP
 from raftify.storage.memory import MemStorage
 from raftify.transport.interface import RemoteNode
@@ -62,6 +63,8 @@ _FAST_ROUNDS: Final = 50
 #: a member, and for the same time to connect.
 _MIN_LISTEN: Final = 2 * MAX_CALL_PAUSE
 MAX_LISTEN: Final = 3.0
+#: Seconds after which TCP repeats a request for a connection that got no response (RFC 6298).
+_TCP_RETRY: Final = 1.0
 #: Number of rounds between two DNS queries of a leader.
 _DNS_ROUNDS: Final = 30
 #: The key of the task for the DNS query in `Discovery._asking`, whose other keys are addresses.
@@ -301,11 +304,21 @@ class Discovery:
         This cannot help while they are down, or while they have an old address of this node. A node
         with `MemStorage` does not listen: it promises no durability, and tests should start fast.
         """
-        if self._started_at is None:
+        if self._started_at is None or self.silent_callers():
             return False
-        seconds = extra_seconds + (self.listen_seconds if self._is_durable else 0.0)
-        has_waited = asyncio.get_running_loop().time() - self._started_at >= seconds
-        return has_waited and self._asked.issuperset(self._callers)
+        seconds = self.listen_seconds
+        # A node that needs no answer of another node has no other protection. If its address has
+        # just appeared, as in a new container, the members' last requests were lost.
+        is_alone = self._state.is_only_voter or len(self.addresses) <= 1
+        if is_alone and not is_loopback(Address(self._state.address).host):
+            seconds += _TCP_RETRY
+        if not self._is_durable:
+            seconds = 0.0
+        return asyncio.get_running_loop().time() - self._started_at >= seconds + extra_seconds
+
+    def silent_callers(self) -> list[str]:
+        """Return the callers of other clusters that have not answered a question."""
+        return [address for address in self._callers if address not in self._received]
 
     def has_asked_all(self) -> bool:
         """Return True if each address has answered a question, or has failed to do so."""

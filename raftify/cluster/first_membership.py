@@ -117,7 +117,8 @@ async def initialize(
         is_running = state.running is RunningState.RUNNING
         return is_running and (bool(state.cluster_uid) or discovery.has_listened())
 
-    await state.wait_until(may_continue, timeout=timeout, what="the start of the node with `run`")
+    what = "the start of the node with `run`, and the end of its listening for another cluster,"
+    await state.wait_until(may_continue, timeout=timeout, what=what)
     if not _is_same_cluster(state, peers, first.cluster_uid):
         try:
             await bootstrap(bootstrap_state(first).snapshot, deadline.remaining())

@@ -188,9 +188,9 @@ class SplitBrainCheck:
             f"{state.label} has started a new cluster, but this machine is a member of the cluster "
             f"at {_addresses_of(uid, answers)}. Its data directory was probably lost, or is not "
             "mounted. It has accepted no write. Start it with the old directory. If that is lost, "
-            "use an empty one with `Raft.open` and the addresses of all members. Or remove the old "
-            "id with `raftify-cli member remove`, and join with an empty directory, "
-            "`Raft.request_id` and `join_cluster`"
+            "delete the new one, and start with `Raft.open` and the addresses of all members. Or "
+            "remove the old id with `raftify-cli member remove`, and join with `Raft.request_id` "
+            "and `join_cluster`"
         )
         self._on_failed(error)
 

@@ -5,7 +5,8 @@ their pre-votes at the same moment, and would split the votes. So the nodes have
 better log, then the higher priority, then the lower id. Three rules let the highest rank go first:
 
 - A pre-candidate that grants a pre-vote to a higher rank becomes a follower.
-- A pre-candidate that rejects another one repeats its request, if it has suspected its leader.
+- A pre-candidate that rejects another one repeats its request, if its timer has reached
+  `election_tick`, as it has after a suspicion.
 - A candidate that rejects a candidate of a lower rank campaigns again after two ticks.
 
 Example: leader 1 dies. The nodes 2 and 3 have equal logs, suspect it, and grant each other's

@@ -267,7 +267,6 @@ class LeaderTransfer:
         deadline = Deadline(timeout)
         to = await self._executor.submit(start, timeout)
         target = label_of(state.membership, to)
-        # `version_of` is None after the connection to a member has failed.
         was_connected = self._activity.is_reachable(to)
         why = "within one election timeout"
 

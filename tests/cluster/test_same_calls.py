@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,9 +17,11 @@ from raftify.errors import (
     NodeStopped,
     NoLeader,
     OutcomeUnknown,
+    PeerUnreachable,
     StoreIdMismatch,
 )
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.rpc import SimulatedRemote
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.simulation import simulated, tally
@@ -144,6 +147,38 @@ async def test_a_first_node_that_lost_its_disk_stops_before_it_serves_a_call(
         with pytest.raises(StoreIdMismatch):
             await first.outcome()
     assert await second.raft.propose(b"kept") == b"kept:1"
+
+
+@simulated(0, invariants=False)  # there are two clusters
+async def test_a_first_node_that_cannot_ask_its_callers_does_not_lead(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The name service of a new container can be late."""
+    first, *_ = nodes = machines(cluster, 3)
+    await start_in_order(cluster, nodes)
+    first.crash()
+    first.wipe()
+    with monkeypatch.context() as patch:
+        patch.setattr(SimulatedRemote, "discover", Mock(side_effect=PeerUnreachable("no name")))
+        first.start()
+        with pytest.raises(NoLeader):
+            await first.raft.propose(b"lost")
+    with pytest.raises(StoreIdMismatch):
+        await first.outcome()
+
+
+@simulated(0, invariants=False)  # there are two clusters
+async def test_a_first_node_waits_until_tcp_has_repeated_the_lost_calls(
+    cluster: SimulatedCluster,
+) -> None:
+    first, *_ = nodes = machines(cluster, 3)
+    await start_in_order(cluster, nodes)
+    first.crash()
+    first.wipe()
+    cluster.network.isolate(first.name)
+    first.start()
+    await asyncio.sleep(1.25)
+    assert not first.leads
 
 
 @simulated(0, invariants=False)  # there are two clusters
