@@ -222,6 +222,8 @@ class PeerHandlers:
         Rejections with either error count together. If this node has no membership to compare with,
         one rejection is sufficient.
         """
+        if isinstance(error, StoreIdMismatch) and self._discovery.may_change_id():
+            return  # its id is from a cluster that was planned, but not created
         is_from_member = self._authenticator.is_from_member
         if isinstance(error, NodeRemoved | StoreIdMismatch) and not is_from_member(node_id, error):
             # The text of a forged error is not logged: it could advise the operator to delete data.

@@ -247,6 +247,11 @@ class Discovery:
         is_recovered = bool(self._state.membership.predecessor_uids)
         return is_recovered and raw.term >= raw.last_term + RECOVERY_TERM_STEP
 
+    def may_change_id(self) -> bool:
+        """Return True if this node is new, and takes its id from the cluster that it finds."""
+        settings = self._settings
+        return self.is_new() and bool(settings.addresses) and settings.initial_peers is None
+
     def is_searching(self) -> bool:
         """Return True if this new node looks for its cluster. It accepts no Raft messages then."""
         state = self._state
