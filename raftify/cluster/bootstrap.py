@@ -62,7 +62,7 @@ from raftify.errors import (
 )
 from raftify.node.context import NodeContext
 from raftify.node.loop.ready_loop import ReadyLoop
-from raftify.peers import DiscoveryAnswer, InitialRole, Membership, Peer
+from raftify.peers import DiscoveryAnswer, InitialRole, Membership, Peer, Peers
 from raftify.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.wire.report import RunningState
 
@@ -580,8 +580,8 @@ class ClusterBootstrap:
             )
             self._ready_loop.first_log = first_log
             if creates and first_log is not None:
-                static = self._settings.initial_peers or {}
-                chosen = [i for i in static if static[i].initial_role is InitialRole.LEADER]
+                static = (self._settings.initial_peers or Peers()).values()
+                chosen = [p.node_id for p in static if p.initial_role is InitialRole.LEADER]
                 self._ready_loop.bootstrap(raw, first_log, campaign=not chosen or node_id in chosen)
 
         writing = await context.loop_executor.submit(assign, self._timeout, leader_only=False)

@@ -79,10 +79,14 @@ async def test_a_new_node_of_another_cluster_receives_no_log_and_does_not_vote(
     for node in b.nodes.values():
         if node is not foreign:
             node.start()
-    assert await (await b.leader()).raft.propose(b"B") == b"B:1"
     other.start()
     await a.leader()
     assert len(a.running()) == 2
+    # The calls of the first cluster could mean that this machine has lost its disk.
+    await asyncio.sleep(5)
+    assert not any(node.leads for node in b.running())
+    await stop_all(a)
+    assert await (await b.leader()).raft.propose(b"B") == b"B:1"
     assert len(b.running()) == 3
     await stop_all(b)
 
@@ -228,10 +232,8 @@ def test_the_handshake_contains_the_cluster_uid() -> None:
 
 @pytest.mark.slow
 @pytest.mark.real
-async def test_a_node_of_another_cluster_over_grpc(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Node 2 of another cluster starts at the address of our node 2. Both clusters continue."""
+async def test_a_node_of_another_cluster_over_grpc(tmp_path: Path) -> None:
+    """A new node 2 of another cluster starts at the address of our node 2, and waits."""
     address = free_address()
     ours = Peers({1: free_address(), 2: address, 3: free_address()})
     theirs = Peers({1: free_address(), 2: address})
@@ -246,7 +248,7 @@ async def test_a_node_of_another_cluster_over_grpc(
         assert await leader.raft.propose(b"ours") == b"ours:1"
         cluster.start(1, theirs[1].address, tmp_path / "theirs-1", initial_peers=theirs)
         foreign = cluster.start(2, address, tmp_path / "theirs-2", initial_peers=theirs)
-        await until(lambda: SAME_NAME in caplog.text, 20)
+        await until(lambda: leader.address in foreign.raft.inspect().waiting_for, 20)
         assert await leader.raft.propose(b"more") == b"more:1"
         assert foreign.machine.order == []
         assert not any(node.task.done() for node in (*nodes, foreign))

@@ -129,7 +129,12 @@ async def test_a_living_peer_is_not_down(
     stream = link.sender.transport._streams[2]
     connected = asyncio.Event()
     on_connected = stream._policy.on_connected
-    monkeypatch.setattr(stream._policy, "on_connected", lambda: (on_connected(), connected.set()))
+
+    def record() -> None:
+        on_connected()
+        connected.set()
+
+    monkeypatch.setattr(stream._policy, "on_connected", record)
     disturb(link)
     link.sender.transport.send([message(2, 1, 2)])  # the handshake is checked before each batch
     await until(connected.is_set)
