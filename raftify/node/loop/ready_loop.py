@@ -494,7 +494,7 @@ class ReadyLoop:
         if state.applied != self._applied or not proposals:
             self._applied = state.applied
             self._applied_time = now
-        elif not state.is_leader and now - self._applied_time >= self._election_timeout:
+        elif state.role is not Role.LEADER and now - self._applied_time >= self._election_timeout:
             problem = (
                 f"{state.label} lost leadership, and has applied no entry for an election timeout; "
                 "the entry may still take effect"
