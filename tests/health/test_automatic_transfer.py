@@ -369,7 +369,7 @@ async def test_a_leader_transfers_during_a_membership_change_that_it_cannot_pers
 @pytest.mark.parametrize("fault", ["half of the time", "near the limit"])
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_noisy_disks_cause_few_transfers(cluster: SimulatedCluster, fault: str) -> None:
-    random = Random(1)
+    random = Random(1 if fault == "half of the time" else 2)  # each causes a transfer
     async with writing(cluster, 0.5):
         for _ in range(25):
             for node in cluster.running():

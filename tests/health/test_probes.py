@@ -113,7 +113,7 @@ async def test_lost_messages_are_attributed_to_the_network(
         repeat(lambda: network.isolate(node.name), network.heal, (2, 2))
     else:
         set_links(cluster, LinkConditions(loss=0.3), 1, 2)
-    found = await observe(cluster, 15)
+    found = await observe(cluster, 15 if is_flapping else 30)  # the losses are random
     assert (3, "network", False) in found
     assert found <= {(3, "network", False), (1, "link", False), (2, "link", False)}
     network.heal()

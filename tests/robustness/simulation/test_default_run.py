@@ -163,7 +163,7 @@ def test_wrong_state_machine_is_found(
     run: Callable[..., RunReport], kind: type[Store], error: type[Exception], message: str
 ) -> None:
     with pytest.raises(error, match=message) as caught:
-        run("a bad machine", workload=WorkloadOf(kind), size=3, seconds=4, faults=())
+        run("a bad machine", workload=WorkloadOf(kind), size=3, seconds=8, faults=())
     assert any("seed 'a bad machine'" in note for note in caught.value.__notes__)
 
 

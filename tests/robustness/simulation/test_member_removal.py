@@ -136,7 +136,11 @@ def test_skipped_checks_of_leader_are_counted() -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_exit_of_leader_without_transfer_is_found(seed: int) -> None:
+def test_exit_of_leader_without_transfer_is_found(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Otherwise the followers notice the closed port, and the missing transfer causes no pause.
+    monkeypatch.setattr("raftify.api.peer_handlers.PeerHandlers.report_down", lambda *_: None)
     with pytest.raises(CheckFailed, match="there was no leader for"):
         run_leader_exit(3, seed, transfer=False)
 
@@ -184,6 +188,7 @@ def test_removal_waits_until_quorum_persisted_it(seed: int) -> None:
 async def leave_without_quorum(context: RunContext) -> None:
     """Let a voter leave while the disk of another one is stalled and the leader crashes."""
     leader = await context.cluster.leader()
+    await context.cluster.wait_applied()  # the leader sends further entries only after a response
     await remove_without_quorum_ack(context, Random(1), leaves=True)
     assert not leader.running
     known = [node.view.disk.membership for node in context.cluster.nodes.values()]

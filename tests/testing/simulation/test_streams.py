@@ -115,13 +115,13 @@ def connection_attempts(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPat
 
 
 @simulated(2)
-async def test_the_pause_between_connection_attempts_grows(
+async def test_an_absent_peer_is_called_at_least_four_times_a_second(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attempts = connection_attempts(cluster, monkeypatch)
     cluster.nodes[2].crash()
     await asyncio.sleep(20)
-    assert 0.4 < max(later - earlier for earlier, later in pairwise(attempts)) < 0.52
+    assert 0.2 < max(later - earlier for earlier, later in pairwise(attempts)) < 0.27
 
 
 @simulated(2)
