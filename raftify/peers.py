@@ -208,16 +208,6 @@ class Peers(Mapping[int, Peer]):
         return f"Peers({[self[i] for i in self]!r})"
 
 
-class ReservedId(int):
-    """A node id that an existing cluster has reserved for this node; see `Raft.request_id`.
-
-    It behaves like an `int`. With this type, `Raft.bootstrap` waits to join the existing cluster.
-    With a plain `int`, it creates a new cluster, unless `Config.initial_peers` is set.
-    """
-
-    __slots__ = ()
-
-
 @dataclass(frozen=True, slots=True)
 class Membership:
     """The replicated membership of a cluster. Methods that change it return a new value.
@@ -456,7 +446,7 @@ class ClusterJoinTicket:
     `Membership`.
     """
 
-    reserved_id: ReservedId
+    reserved_id: int
     raft_addr: str
     cluster_id: str
     leader_id: int
@@ -466,6 +456,25 @@ class ClusterJoinTicket:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "peers", TicketPeers.from_membership(self.peers.values()))
+
+    def to_json(self) -> str:
+        """Return the ticket as JSON, for example to pass it to another process."""
+        import msgspec  # noqa: PLC0415 - slow to import
+
+        def as_builtin(value: Peers | Address) -> object:
+            return dict(value) if isinstance(value, Peers) else str(value)
+
+        return msgspec.json.encode(self, enc_hook=as_builtin).decode()
+
+    @staticmethod
+    def from_json(text: str | bytes) -> ClusterJoinTicket:
+        """Return the ticket of `to_json`. Raises ConfigError."""
+        import msgspec  # noqa: PLC0415 - slow to import
+
+        try:
+            return msgspec.json.decode(text, type=ClusterJoinTicket)
+        except (ValueError, TypeError, msgspec.DecodeError) as error:
+            raise ConfigError(f"the text is not a result of `to_json`: {error}") from error
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,10 +15,11 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from typing import TypeVar
 
 import raftify
-from raftify import AbstractStateMachine, Address, Config, LmdbStorage, Raft, ReservedId
+from raftify import AbstractStateMachine, Address, Config, LmdbStorage, Raft
 from raftify.errors import AddressInUse, ConfigError, RaftifyError, StorageLocked
 
 Machine = TypeVar("Machine", bound=AbstractStateMachine)
@@ -140,10 +141,10 @@ async def start_node(
     raft_addr = raft_addr_of(arguments)
     log_dir = arguments.log_dir or arguments.log_prefix + raft_addr.replace(":", "-")
     if arguments.id is not None:
-        # A plain id would make each new node create a cluster at once.
-        node_id = ReservedId(arguments.id)
+        # No node is in `initial_peers`, so node 1 waits, too.
+        config = replace(config, initial_peers={})
         storage = LmdbStorage.create(log_dir, config)
-        async with Raft.bootstrap(node_id, raft_addr, storage, machine, config) as raft:
+        async with Raft.bootstrap(arguments.id, raft_addr, storage, machine, config) as raft:
             yield raft
     else:
         async with Raft.open(

@@ -55,7 +55,8 @@ async def join(
         raise JoinRejected(
             f"{state.label} has the data of another cluster than the one that issued the "
             "ticket. If the first node has lost its directory, it has created an empty cluster: "
-            "stop it, and let it join the old one. To join the new cluster, use an empty directory"
+            "stop it, and let it join the old one. To join the new cluster, use an empty "
+            "directory, and do not list this node in `Config.initial_peers`"
         )
     voters = state.membership.conf_state.voters
     if state.cluster_uid == own.cluster_uid and all(t.reserved_id in voters for t in tickets):

@@ -177,9 +177,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """Create a node that is ready to run.
 
         If the storage has a log, the node resumes with it, so a program can make the same call at
-        every start. On an empty storage, the node creates a cluster with one member, or with the
-        members in `config.initial_peers`. With a `ReservedId` it waits for `join_cluster`,
-        `initialize`, or for a member that adds it.
+        every start. On an empty storage, the nodes in `config.initial_peers` create a cluster; by
+        default that is node 1 alone. Each other node waits for `join_cluster`, `initialize`, or for
+        a member that adds it.
 
         Before a node leads a new cluster or leads alone, it listens for a moment, except with
         `MemStorage`. If its old cluster calls, its directory is lost: `run` raises StoreIdMismatch.
@@ -218,10 +218,11 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             raise ConfigError(
                 "secret, peer_address or listen_address has no effect with transport: give only one"
             )
-        settings = bootstrap_settings(node_id, config)
-        settings = replace(settings, name=machine_name("", config), peer_address=peer_address or "")
+        name = machine_name("", config)
         with owned(log_storage):
             check_node_id(node_id)
+            settings = bootstrap_settings(node_id, config)
+            settings = replace(settings, name=name, peer_address=peer_address or "")
             node = create_node(
                 node_id,
                 address,
@@ -585,9 +586,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     async def initialize(
         self, members: Mapping[int, str] | Peers, *, timeout: float | None = None
     ) -> Membership:
-        """Create a cluster from nodes that were started with a `ReservedId`; return the membership.
+        """Create a cluster from nodes that wait for one; return the membership.
 
-            raft = Raft.bootstrap(ReservedId(1), ...)   # likewise 2 and 3 on their machines
+            raft = Raft.bootstrap(1, ..., config=Config(initial_peers={}))  # likewise 2 and 3
             await raft.initialize({1: "10.0.0.1:7171", 2: "10.0.0.2:7171", 3: "10.0.0.3:7171"})
 
         Call it on one of the future voters. It returns when the membership is persisted on this

@@ -446,7 +446,7 @@ def add_cluster(commands: Commands) -> None:
         "init",
         "create a cluster from running nodes that have an empty log",
         _init,
-        details="ADDR is one of its voters. The nodes must have been started with a ReservedId.",
+        details="ADDR is one of its voters. Start the nodes with Config(initial_peers={}).",
         changes=True,
     )
     add_address(init, timeout=_CHANGE_TIMEOUT, single=True)

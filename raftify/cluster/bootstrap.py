@@ -76,6 +76,11 @@ _NAME_CONFLICT_TIMEOUT: Final = 10.0
 _LOST_DISK_TIMEOUT: Final = 3.0
 #: Seconds after which a reason for waiting is logged. Most reasons last for a shorter time.
 _LOG_DELAY: Final = 1.5
+_NO_CLUSTER: Final = (
+    "a cluster, because only the nodes in `Config.initial_peers` create one, by default node 1. "
+    "Call `join_cluster` with a ticket, or `add_learner` on a member, or `initialize` to create a "
+    "new cluster"
+)
 _LEARNER_WAITS: Final = "a cluster to join. It must not create one, because it is a learner"
 #: Seconds after which the same reason for waiting is logged again.
 _LOG_INTERVAL: Final = 30.0
@@ -286,7 +291,8 @@ class ClusterBootstrap:
             self._own_membership.contact_members(leader.leader_id)
         elif is_new or not newest.was_removed(state.node_id):
             if is_new and not self._settings.addresses:
-                return  # `join_cluster` was not called yet
+                self._wait_for_program()
+                return
             # A cluster regards ids below its highest one as used. So lower ids must join first.
             lower = [i for i in self._settings.initial_peers or () if i < state.node_id]
             missing = [i for i in lower if not newest.is_member(i) and not newest.was_removed(i)]
@@ -304,6 +310,7 @@ class ClusterBootstrap:
     def _create_or_wait(self) -> None:
         """Create a cluster if all conditions hold. Otherwise record the first reason against it."""
         if not self._settings.addresses:
+            self._wait_for_program()
             return
         plan, missing = self._plan()
         state = self._state
@@ -347,6 +354,11 @@ class ClusterBootstrap:
             )
         elif self.discovery.has_listened():
             self._create(plan)
+
+    def _wait_for_program(self) -> None:
+        """Wait as a new node of `Raft.bootstrap`, which neither creates nor joins by itself."""
+        is_joining = bool(self._state.joining_cluster_uid)
+        self._wait_for("the cluster of its ticket to add it" if is_joining else _NO_CLUSTER)
 
     def _has_fresh_answers(self) -> bool:
         """Return True if no node of the plan can have created another cluster since its answer.

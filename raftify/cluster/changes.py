@@ -78,7 +78,6 @@ from raftify.peers import (
     ClusterJoinTicket,
     Membership,
     Peer,
-    ReservedId,
     check_index,
     check_machine_name,
     check_peer,
@@ -432,7 +431,7 @@ class MembershipChanger:
         if state.leader_id or identity not in membership.reserved_ids:
             membership = await self._executor.submit(reserve, timeout)
         return ClusterJoinTicket(
-            reserved_id=ReservedId(membership.reserved_ids[identity]),
+            reserved_id=membership.reserved_ids[identity],
             raft_addr=address,
             cluster_id=state.identity.cluster_id,
             leader_id=state.leader_id,

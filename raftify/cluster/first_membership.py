@@ -169,5 +169,6 @@ def _is_same_cluster(state: NodeState, peers: Peers, cluster_uid: str) -> bool:
         return True
     raise ConfChangeRejected(
         f"{state.label} is already a member of cluster {sorted(membership.peers)}, and only "
-        "a node without a cluster can be initialized: use change_membership"
+        "a node without a cluster can be initialized: use change_membership. To let a new node 1 "
+        "wait for `initialize`, start it on an empty directory with `Config(initial_peers={})`"
     )

@@ -53,7 +53,7 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.node.snapshots import open_archive
-from raftify.peers import Address, Membership, Peer, ReservedId, label_of
+from raftify.peers import Address, Membership, Peer, label_of
 from raftify.storage.interface import StableStorage, StoreIdentity
 from raftify.storage.lmdb.storage import LmdbStorage
 from raftify.storage.records.directory import has_log_set_aside
@@ -97,15 +97,15 @@ def prepare_store(
     A storage with a log is resumed. A new one is initialized according to the arguments:
 
     - `node_id` is 0: the node finds or creates its cluster when it runs (`Raft.open`).
-    - `node_id` is a `ReservedId`: the node waits for a cluster.
-    - `config.initial_peers`: the node creates this static cluster together with the other members,
-      when all of them run and are new.
-    - `config.bootstrap_from_snapshot`: the node creates a cluster with the state in a snapshot.
-    - Otherwise the node creates a cluster with one member.
+    - `config.bootstrap_from_snapshot`: node 1 creates a cluster with the state in a snapshot.
+    - `config.initial_peers` contains the node: it creates this static cluster together with the
+      other members, when all of them run and are new.
+    - `config.initial_peers` is None: node 1 creates a cluster with one member.
+    - Otherwise the node waits for a cluster.
 
     Raises:
         StorageIdentityMismatch: the storage belongs to another node or cluster.
-        ConfigError: `initial_peers` does not contain this node at this address, or
+        ConfigError: `initial_peers` contains this node at another address, or
             `bootstrap_from_snapshot` is set and the storage has a log, or a setting has no effect.
         StorageError: the storage or the log archive cannot be opened, or the storage was copied or
             restored from a backup.
@@ -175,10 +175,16 @@ def _has_no_log_and_no_vote(storage: StableStorage) -> bool:
     return has_no_log and storage.initial_state().hard_state == HardState()
 
 
+def _creates_cluster(node_id: int, config: Config) -> bool:
+    """Return True if a new node of `Raft.bootstrap` creates a cluster. All other nodes wait."""
+    peers = initial_peers_of(config)
+    return node_id == 1 if peers is None else node_id in peers
+
+
 def bootstrap_settings(node_id: int, config: Config) -> ClusterSettings:
     """Return how a node of `Raft.bootstrap` finds its cluster: only with `initial_peers`."""
     peers = initial_peers_of(config)
-    if peers is None or isinstance(node_id, ReservedId):
+    if peers is None or not _creates_cluster(node_id, config):
         return ClusterSettings()
     addresses = tuple(peer.address for peer in peers.values())
     return ClusterSettings(addresses, can_create=True, initial_peers=peers)
@@ -321,7 +327,7 @@ def _initial_membership(
     node_id: int, address: Address, config: Config, store_id: str
 ) -> Membership:
     """Return the first membership of a new storage. It is empty if the node waits for others."""
-    if node_id == INVALID_ID or isinstance(node_id, ReservedId):
+    if not _creates_cluster(node_id, config):
         return Membership()
     peers = initial_peers_of(config)
     if peers is not None:

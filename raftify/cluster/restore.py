@@ -42,7 +42,7 @@ from raftify.config import Config
 from raftify.core.types import INVALID_ID, Entry, HardState, Snapshot, SnapshotMetadata
 from raftify.errors import ConfigError, StorageCorrupted, StorageError
 from raftify.node.loop.clock import clock_entry_of
-from raftify.peers import Address, Membership, Peer, ReservedId
+from raftify.peers import Address, Membership, Peer
 from raftify.storage.history.backup_file import BackupHeader, VerifiedBackup, read_backup
 from raftify.storage.history.log_reader import LogReader
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
@@ -141,13 +141,16 @@ def restore_snapshot(
     `docs/operations/recovery.md` describes the risks. The rules are those of `recover`, but
     any storage works. The log is written in one transaction, so the call can be repeated after a
     crash. `now` is the Unix time in seconds.
+
+    Only node 1 restores. Otherwise nodes that share their settings would each create a cluster.
     """
     node_id, path = identity.node_id, config.bootstrap_from_snapshot
     assert path is not None
-    if isinstance(node_id, ReservedId) or config.initial_peers is not None:
+    if node_id != 1 or config.initial_peers is not None:
         raise ConfigError(
-            "bootstrap_from_snapshot creates a cluster of this node only, which others can join: "
-            "it cannot be combined with initial_peers or a reserved id"
+            "bootstrap_from_snapshot creates a cluster of node 1 only, so it cannot be combined "
+            "with initial_peers or another id. Start node 1 with it on an empty directory, without "
+            "initial_peers. Remove it from the settings of the other nodes, and let them join"
         )
     is_new = storage.identity() is None
     if not is_new and (storage.last_index() > 0 or storage.membership().member_ids()):

@@ -93,10 +93,11 @@ class Config:
         cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
             each other. Set it if several clusters run in one network. A client rejects the nodes of
             another cluster, unless it has the default name.
-        initial_peers: all initial members, including this node, to create a cluster without
-            joining: `{id: "host:port"}`, or `Peers` with roles. The value must be the same on all
-            nodes, because it determines the first membership. It creates no cluster if the log has
-            entries, or if the node has the id of a ticket.
+        initial_peers: the nodes of `Raft.bootstrap` that create the cluster: `{id: "host:port"}`,
+            or `Peers` with roles. The default is node 1 alone. Each other new node waits for a
+            cluster, so with `{}` all nodes wait. The value must be the same on the nodes that it
+            contains, because it determines the first membership. A node with a log creates no
+            cluster.
         learner: if True, a node that starts with `Raft.open` joins its cluster as a learner and
             stays one: it has all data, but no vote. The node never creates a cluster. An operator
             can promote it.
@@ -173,7 +174,7 @@ class Config:
         snapshot_timeout: time limit for sending one snapshot. Increase it for large states and slow
             networks.
         max_snapshot_bytes: maximum size of a snapshot that this node accepts from another one.
-        bootstrap_from_snapshot: disaster recovery: create a new cluster with this node as its only
+        bootstrap_from_snapshot: disaster recovery: create a new cluster with node 1 as its only
             member, from a snapshot of an old cluster (a file, or a directory that contains one).
             See docs/operations/recovery.md.
         learner_max_lag: a learner that lacks more committed entries than this cannot become a

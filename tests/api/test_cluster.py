@@ -21,7 +21,7 @@ from raftify.errors import (
     StorageIdentityMismatch,
     StoreIdMismatch,
 )
-from raftify.peers import InitialRole, Peer, Peers, ReservedId
+from raftify.peers import InitialRole, Peer, Peers
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
@@ -271,11 +271,9 @@ async def test_a_ticket_from_another_cluster_is_rejected(tmp_path: Path) -> None
             await other.raft.join_cluster([ticket])
 
 
-async def test_initial_peers_must_include_this_node(tmp_path: Path) -> None:
+async def test_initial_peers_must_have_the_address_of_this_node(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path)
     peers = Peers({1: "127.0.0.1:1", 2: "127.0.0.1:2"})
-    with pytest.raises(ConfigError, match="but not this node, 3"):
-        cluster.start(3, free_address(), initial_peers=peers)
     with pytest.raises(ConfigError, match="could not connect to it"):
         cluster.start(1, free_address(), tmp_path / "b", initial_peers=peers)
 
@@ -296,10 +294,10 @@ async def test_a_wiped_node_with_its_old_id_is_rejected(tmp_path: Path, with_pee
         await cluster.stop(stopped)
         peers = Peers({n.id: n.address for n in (*cluster.nodes.values(), stopped)})
         wiped = cluster.start(
-            stopped.id if with_peers else ReservedId(stopped.id),
+            stopped.id,
             stopped.address,
             tmp_path / "empty",
-            initial_peers=peers if with_peers else None,
+            initial_peers=peers if with_peers else {},
         )
         with pytest.raises(StoreIdMismatch, match="wiped"):
             await wiped.task

@@ -64,11 +64,10 @@ REASONS: Final = {
     "BinaryWriter*": "a type",
     "ArchiveReader.entries": "tested in tests/storage/test_log_archive.py",
     "Address": "created by its method `parse`; otherwise a string, validated where it is used",
-    "ClusterJoinTicket": "a value, validated where it is used",
+    "ClusterJoinTicket*": "a value, validated where it is used",
     "ConfChangeSingle": "a value, validated where it is used",
     "ConfChangeV2": "a value, validated where it is used",
     "Peer": "a value, validated where it is used",
-    "ReservedId": "a value, validated where it is used",
     "Problem*": "a value, validated where it is used",
     "ClusterView": "a return value",
     "Membership*": "a return value; its methods find nothing for an unknown id",
@@ -89,7 +88,7 @@ def public_callables(package: str) -> Iterator[tuple[str, Callable[..., Any]]]:
     for name in module.__all__:
         found = getattr(module, name)
         if inspect.isclass(found):
-            if not issubclass(found, int | str | Exception) or name in ("Address", "ReservedId"):
+            if not issubclass(found, int | str | Exception) or name == "Address":
                 yield name, found  # enums have no public constructor
             for method in dir(found):
                 owner = next(c for c in found.__mro__ if method in vars(c) or c is object)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify import InitialRole, Peer, Raft, ReservedId
+from raftify import InitialRole, Peer, Raft
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected, NoLeader
 from tests.support.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.support.ports import free_address
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.real
 
 def start_waiting(cluster: LocalCluster, *ids: int) -> tuple[list[LocalNode], dict[int, str]]:
     """Start nodes without a cluster. Return them and their addresses."""
-    nodes = [cluster.start(ReservedId(i), free_address()) for i in ids]
+    nodes = [cluster.start(i, free_address(), initial_peers={}) for i in ids]
     return nodes, {node.id: node.address for node in nodes}
 
 
@@ -83,7 +83,7 @@ async def test_the_node_can_restart_before_it_reached_the_others(tmp_path: Path)
         await cluster.stop(first_node)
         first_node = cluster.restart(first_node)
         assert first_node.raft.metrics().membership == membership
-        others = [cluster.start(ReservedId(i), members[i]) for i in (2, 3)]
+        others = [cluster.start(i, members[i]) for i in (2, 3)]
         await others[0].raft.wait(20).members({1, 2, 3})
         assert await others[1].raft.propose(b"a") == b"a:1"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify import InitialRole, Peer, Peers, ReservedId
+from raftify import InitialRole, Peer, Peers
 from raftify.errors import (
     ConfChangeRejected,
     ConfigError,
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.real
 
 def start_waiting(cluster: LocalCluster, node_id: int) -> LocalNode:
     """Start a node without a cluster."""
-    return cluster.start(ReservedId(node_id), free_address())
+    return cluster.start(node_id, free_address(), initial_peers={})
 
 
 async def test_add_learner_waits_until_the_node_has_caught_up(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify import LmdbStorage, Peers, Raft, ReservedId
+from raftify import LmdbStorage, Peers, Raft
 from raftify.cluster.open_store import prepare_store
 from raftify.config import Config
 from raftify.errors import ConfigError, RaftifyError, StateMachineError, StorageCorrupted
@@ -51,7 +51,7 @@ async def create_and_lose_cluster(tmp_path: Path) -> tuple[Path, bytes, Path]:
 async def test_the_new_cluster_has_the_state_of_the_snapshot(tmp_path: Path) -> None:
     kept, state, _ = await create_and_lose_cluster(tmp_path)
     async with LocalCluster(tmp_path / "new") as cluster:
-        node = cluster.start(7, free_address(), bootstrap_from_snapshot=kept)
+        node = cluster.start(1, free_address(), bootstrap_from_snapshot=kept)
         await node.raft.wait_for_leader()
         assert node.raft.metrics().term > 10**9  # higher than all terms of the old cluster
         assert node.machine.encode() == state
@@ -63,7 +63,7 @@ async def test_the_new_cluster_has_the_state_of_the_snapshot(tmp_path: Path) -> 
             assert other.machine.encode() == node.machine.encode()
             assert other.raft.metrics().membership.restore_id
         await cluster.stop(node)
-        again = cluster.start(7, node.address, node.log_dir)
+        again = cluster.start(1, node.address, node.log_dir)
         await cluster.leader()
         await again.applied(others[0].raft.metrics().applied)
         assert again.machine.encode() == others[0].machine.encode()
@@ -75,12 +75,12 @@ async def test_the_snapshot_of_a_clean_stop_can_be_used(tmp_path: Path) -> None:
         old = await cluster.bootstrap()
         await old.raft.propose(b"a")
     async with LocalCluster(tmp_path / "new") as cluster:
-        node = cluster.start(7, free_address(), bootstrap_from_snapshot=old.log_dir)
+        node = cluster.start(1, free_address(), bootstrap_from_snapshot=old.log_dir)
         assert await node.raft.propose(b"a") == b"a:2"
         (file,) = old.log_dir.rglob("*.stop")
         file.unlink()  # as after a crash; the first snapshot would lose all writes
         with pytest.raises(ConfigError, match="recover"):
-            cluster.start(8, free_address(), bootstrap_from_snapshot=old.log_dir)
+            cluster.start(1, free_address(), bootstrap_from_snapshot=old.log_dir)
 
 
 @pytest.mark.slow
@@ -89,7 +89,7 @@ async def test_the_new_cluster_has_another_uid(tmp_path: Path) -> None:
     """Nodes reject members of another cluster UID. The logs of old members do not match."""
     kept, _, old_dir = await create_and_lose_cluster(tmp_path)
     async with LocalCluster(tmp_path / "new") as cluster:
-        node = cluster.start(7, free_address(), bootstrap_from_snapshot=kept)
+        node = cluster.start(1, free_address(), bootstrap_from_snapshot=kept)
         await node.raft.wait_for_leader()
         old = LmdbStorage.create(old_dir)
         identity, cluster_uid = old.identity(), old.membership().cluster_uid
@@ -105,13 +105,13 @@ async def test_a_node_with_a_log_is_rejected(tmp_path: Path) -> None:
     """The setting must be removed after the first start. Later it could hide a loss of the disk."""
     kept, _, old_dir = await create_and_lose_cluster(tmp_path)
     async with LocalCluster(tmp_path / "new") as cluster:
-        node = cluster.start(7, free_address(), bootstrap_from_snapshot=kept)
+        node = cluster.start(1, free_address(), bootstrap_from_snapshot=kept)
         await node.raft.wait_for_leader()
         await cluster.stop(node)
         with pytest.raises(ConfigError, match="has a log, which would be lost"):
-            cluster.start(7, node.address, node.log_dir, bootstrap_from_snapshot=kept)
+            cluster.start(1, node.address, node.log_dir, bootstrap_from_snapshot=kept)
         with pytest.raises(RaftifyError):
-            cluster.start(7, node.address, old_dir, bootstrap_from_snapshot=kept)
+            cluster.start(1, node.address, old_dir, bootstrap_from_snapshot=kept)
 
 
 @pytest.mark.real
@@ -119,13 +119,13 @@ async def test_an_invalid_snapshot_stops_the_node(tmp_path: Path) -> None:
     invalid = tmp_path / "wrong"
     invalid.write_bytes(b"[[], {}")
     async with LocalCluster(tmp_path / "new") as cluster:
-        node = cluster.start(7, free_address(), bootstrap_from_snapshot=invalid)
+        node = cluster.start(1, free_address(), bootstrap_from_snapshot=invalid)
         with pytest.raises(StateMachineError):
             await node.task
-        del cluster.nodes[7]
+        del cluster.nodes[1]
 
 
-def prepare(storage: StableStorage, path: Path, node_id: int = 7, **settings: object) -> None:
+def prepare(storage: StableStorage, path: Path, node_id: int = 1, **settings: object) -> None:
     config = Config(bootstrap_from_snapshot=path, **settings)  # type: ignore[arg-type]
     address = Address.parse("127.0.0.1:6007")
     prepare_store(storage, node_id=node_id, address=address, config=config, logger=LOGGER)
@@ -168,7 +168,7 @@ def test_the_snapshot_is_found_in_a_directory(tmp_path: Path) -> None:
         prepare(storage, path)
         with storage.open_snapshot(storage.latest_snapshot()) as file:
             assert file.read() == b"state"
-        assert storage.membership().conf_state.voters == (7,)
+        assert storage.membership().conf_state.voters == (1,)
         assert (storage.first_index(), storage.last_index()) == (2, 1)
     (tmp_path / "snapshots" / "9-2-00000000.stop").write_bytes(b"newer state")
     with pytest.raises(ConfigError, match=r"newest .*stop \(modified .*one.snapshot \(modified"):
@@ -182,16 +182,16 @@ def test_a_corrupted_stop_snapshot_is_rejected(tmp_path: Path) -> None:
         prepare(storage, tmp_path)
     file.write_bytes(b"state")
     prepare(storage, tmp_path)
-    assert storage.membership().conf_state.voters == (7,)
+    assert storage.membership().conf_state.voters == (1,)
 
 
 def test_the_new_cluster_has_one_member(tmp_path: Path) -> None:
     file = tmp_path / "state"
     file.write_bytes(b"state")
     with pytest.raises(ConfigError, match="cannot be combined with initial_peers"):
-        prepare(MemStorage.create(), file, initial_peers=Peers({7: "127.0.0.1:6007"}))
-    with pytest.raises(ConfigError, match="or a reserved id"):
-        prepare(MemStorage.create(), file, ReservedId(7))
+        prepare(MemStorage.create(), file, initial_peers=Peers({1: "127.0.0.1:6007"}))
+    with pytest.raises(ConfigError, match="or another id"):
+        prepare(MemStorage.create(), file, 7)
 
 
 def test_the_bootstrap_can_be_repeated_after_a_crash(tmp_path: Path) -> None:

@@ -24,7 +24,6 @@ from raftify.peers import (
     Membership,
     Peer,
     Peers,
-    ReservedId,
 )
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import (
@@ -204,7 +203,7 @@ class FakeRemote:
         cluster, peers = self.node.cluster, dict(self.node.cluster.membership.peers)
         cluster.identities.append(identity)
         return ClusterJoinTicket(
-            ReservedId(9),
+            9,
             raft_addr,
             cluster.cluster_id,
             self.node.node_id,

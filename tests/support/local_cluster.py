@@ -13,7 +13,7 @@ from raftify.api.raft import Raft
 from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
-from raftify.peers import Membership, Peers, ReservedId
+from raftify.peers import Membership, Peers
 from raftify.storage.interface import StableStorage
 from raftify.storage.lmdb.storage import LmdbStorage
 from raftify.wire.report import RunningState
@@ -97,7 +97,7 @@ class LocalCluster:
 
     async def waiting(self, node_id: int) -> LocalNode:
         """Start a node without a cluster. Return it when it is running."""
-        node = self.start(ReservedId(node_id), free_address())
+        node = self.start(node_id, free_address(), initial_peers={})
         await node.raft.wait(20).until(
             lambda metrics: metrics.running_state is RunningState.RUNNING, "its start"
         )

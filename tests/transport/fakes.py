@@ -30,7 +30,6 @@ from raftify.peers import (
     Membership,
     Peer,
     Peers,
-    ReservedId,
 )
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import (
@@ -332,9 +331,7 @@ class FakeNode:
         self, raft_addr: str, identity: str, *, timeout: float
     ) -> ClusterJoinTicket:
         self._called("request_id", raft_addr, identity, timeout=timeout)
-        return ClusterJoinTicket(
-            ReservedId(9), raft_addr, CLUSTER, 1, "127.0.0.1:1", dict(MEMBERSHIP.peers)
-        )
+        return ClusterJoinTicket(9, raft_addr, CLUSTER, 1, "127.0.0.1:1", dict(MEMBERSHIP.peers))
 
     async def discover(
         self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""

@@ -34,7 +34,7 @@ from raftify.errors import (
     StepLocalMessage,
     TransportError,
 )
-from raftify.peers import InitialRole, Peer, Peers, ReservedId
+from raftify.peers import InitialRole, Peer, Peers
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
@@ -172,7 +172,7 @@ class TestArguments:
 
     async def test_request_id(self, one: Running, remote: RemoteNode) -> None:
         ticket = await remote.request_id("127.0.0.1:9", "me", timeout=5)
-        assert isinstance(ticket.reserved_id, ReservedId)
+        assert ticket.from_json(ticket.to_json()) == ticket
         assert (ticket.reserved_id, ticket.raft_addr) == (9, "127.0.0.1:9")
         assert (ticket.cluster_id, ticket.leader_id, ticket.leader_addr) == (
             CLUSTER,

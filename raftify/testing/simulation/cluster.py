@@ -268,7 +268,7 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
 
             peers = cluster.add_machines(3)
             for node_id in peers:
-                cluster.nodes[node_id].start(node_id)  # a reserved id: the node waits for a cluster
+                cluster.nodes[node_id].start(node_id)  # with an id, the node waits for a cluster
             await cluster.nodes[1].raft.initialize(peers)
         """
         peers = self.add_machines(size, learners=learners)

@@ -25,7 +25,7 @@ from raftify.config import Config
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import INVALID_ID, Entry, Message, Snapshot
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
-from raftify.peers import Address, ReservedId
+from raftify.peers import Address
 from raftify.state_machine import Machine_co
 from raftify.testing.simulation.disk import DiskContent, SimulatedDisk
 from raftify.testing.simulation.instrumentation import (
@@ -209,7 +209,8 @@ class SimulatedNode(Generic[Machine_co]):
         """Start a process on the machine. It uses the disk in its current state.
 
         Args:
-            ticket_id: a reserved id. The node waits until it joins or initializes a cluster.
+            ticket_id: an id with which the node waits until it joins or initializes a cluster.
+                The node then starts with `Config(initial_peers={})`.
             address: the new address; None to keep the old one.
 
         Raises:
@@ -241,10 +242,13 @@ class SimulatedNode(Generic[Machine_co]):
         """Create the storage, the runtime and the `Raft` of a new process, and run it."""
         cluster, random = self.cluster, Random(self.random.getrandbits(64))
         config = cluster.config_of(self)
+        if is_joining and self.settings is None:
+            config = replace(config, initial_peers={})
         open_store = partial(self.storage.open, config, cluster.logger)
         if self.settings is None:
-            node_id = ReservedId(self.id) if is_joining else self.id
-            store, settings = open_store(), bootstrap_settings(node_id, config)
+            node_id = self.id
+            store = open_store()
+            settings = bootstrap_settings(node_id, config)
         else:
             node_id, settings = INVALID_ID, self.settings
             store = open_data_directory(

@@ -60,7 +60,6 @@ from raftify.peers import (
     Membership,
     Peer,
     Peers,
-    ReservedId,
 )
 from raftify.transport.connection.channel import Dialer, call_timeout
 from raftify.transport.connection.rpc_errors import (
@@ -179,7 +178,7 @@ class RpcClient(ABC):
         request = pb.RequestIdRequest(raft_addr=raft_addr, identity=identity)
         response = await self._call(rpcs.REQUEST_ID, request, timeout=timeout)
         return ClusterJoinTicket(
-            reserved_id=ReservedId(response.reserved_id),
+            reserved_id=response.reserved_id,
             raft_addr=raft_addr,
             cluster_id=response.cluster_id,
             leader_id=response.leader_id,

@@ -71,7 +71,7 @@ async def disaster_recovery(context: RunContext, members: list[SimulatedNode]) -
         if random.random() < 0.5:
             for member in members:
                 member.crash()
-        node = cluster.new_machine(random.choice([1, int(source.id), 1000]))
+        node = cluster.new_machine(1)
         cluster.nodes[node.id] = node
         node.config = replace(cluster.config, bootstrap_from_snapshot=path)
         crashed = random.random() < 0.7
