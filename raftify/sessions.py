@@ -10,8 +10,8 @@ entries reach `apply` without any check for repetitions. The caller (`client/ses
 session id and the number of the request. The member that receives the entry from the caller writes
 the *owner*, a hash of the caller's name and role. Without TLS, all callers have the same owner. The
 leader (`node/loop/clock.py`) writes the *stamp* with its clocks when it appends the entry. Special
-session ids mark an entry that creates a session, one that only advances the clocks, and one that
-only the leader can propose.
+session ids mark an entry that creates a session, one that only advances the clocks, one that only
+the leader can propose, and one whose data happens to begin with the prefix (`escaped`).
 
 Each member has a `SessionTable`, which reads the header before `apply`. For example, index 7 has
 request 3 of a session. The table passes the data to `apply`, and stores the result. Index 9 has
@@ -86,7 +86,7 @@ _OWNER_END: Final = STAMP.size + 8
 _HEADER_BYTES: Final = _HEADER.size
 _read_header: Final = _HEADER.unpack_from
 #: Values of the session id for entries that belong to no session.
-_OPEN, _TICK, _LEADER = range(3)
+_OPEN, _TICK, _LEADER, _ESCAPE = range(4)
 #: Creates a session. The result is its id.
 OPEN_ENTRY: Final = REQUEST.pack(SESSION_PREFIX, _OPEN, 0, 0)
 #: Only advances the clocks.
@@ -95,6 +95,8 @@ CLOCK_ENTRY: Final = REQUEST.pack(SESSION_PREFIX, _TICK, 0, 0)
 LEADER_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 0, 0)
 #: Like `LEADER_HEADER`, for an entry that may use a part of the storage reserve.
 RESERVE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 1, 0)
+#: Precedes data that begins with the prefix, and belongs to no session.
+_ESCAPE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _ESCAPE, 0, 0)
 
 # These limits are not settings, because they must be equal on all members.
 #: The highest distance between the number of a request and the session's lowest pending number.
@@ -137,13 +139,32 @@ class Rejection(bytes):
 
 
 _INVALID: Final = Rejection.of(
-    RejectEntry(f"entries that begin with {SESSION_PREFIX!r} are reserved for sessions")
+    RejectEntry(f"invalid session header: escape data that begins with {SESSION_PREFIX!r}")
 )
 _EXPIRED: Final = Rejection.of(session_expired())
 _TOO_MANY: Final = Rejection.of(too_many_sessions())
 #: The answer to a repeated request without a stored result. The result was large and was dropped,
 #: or the caller has confirmed the request, or a persistent state machine applied it before a start.
 NO_RESULT: Final = Rejection.of(result_dropped())
+
+
+class WithHeader(bytes):
+    """An entry whose header a `Session` has written. `propose` does not escape it."""
+
+    __slots__ = ()
+
+
+def escaped(data: bytes) -> bytes:
+    """Return the log entry with which `apply` receives `data`.
+
+    Only the `propose` methods of `Raft` and of the client call it, directly before they hand the
+    entry to the node or to the transport. A member that forwards an entry does not escape it again.
+    """
+    if not data.startswith(SESSION_PREFIX):
+        return data
+    if type(data) is WithHeader:
+        return bytes(data)
+    return _ESCAPE_HEADER + data
 
 
 def with_owner(entry: bytes, owner: bytes) -> bytes:
@@ -214,7 +235,7 @@ class SessionTable:
         #: The sessions, the slots and the bytes of large results, of all owners together.
         self._count = self._slots = self._large_bytes = 0
         #: The session and the number of the request between `begin` and `finish`. The session is
-        #: None for an entry of the leader.
+        #: None for an entry of the leader, and for escaped data.
         self._session: _Session | None = None
         self._number = 0
         #: The result of the entry for which `begin` returned None.
@@ -238,6 +259,9 @@ class SessionTable:
         if session_id == _LEADER and by_leader:
             self._session = None
             self._attributes.entry_is_from_leader = True
+            return entry[_HEADER_BYTES:]
+        if session_id == _ESCAPE:
+            self._session = None
             return entry[_HEADER_BYTES:]
         owner = self._owners.get(name)
         if owner is not None and session_id in owner.new:

@@ -89,7 +89,7 @@ from raftify.peers import (
     reachable_address,
     split_addresses,
 )
-from raftify.sessions import OPEN_ENTRY, with_owner
+from raftify.sessions import OPEN_ENTRY, WithHeader, escaped, with_owner
 from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.storage.interface import StableStorage
 from raftify.transport.interface import NodeApi, Transport
@@ -643,6 +643,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             NodeStopped: this node stopped.
         """
         wanted = data if type(data) is bytes else payload(data)
+        wanted = escaped(wanted)
         node = self._node
         if wait_for_apply is not True:
             check_bool("wait_for_apply", wait_for_apply)
@@ -719,7 +720,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         wanted = payloads(data)
         check_bool("return_exceptions", return_exceptions)
         timeout = seconds(timeout, self._node.config.proposal_timeout)
-        proposing = self._node.leader.propose_many(wanted, timeout=timeout)
+        proposing = self._node.leader.propose_many(list(map(escaped, wanted)), timeout=timeout)
         results = await self._node.context.latencies.write.measure_many(proposing)
         return results if return_exceptions else only_results(results)
 
@@ -754,7 +755,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         owner = self._node.own_program.owner
 
         def propose(entry: bytes, timeout: float | None) -> Awaitable[bytes]:
-            owned = with_owner(entry, owner)
+            owned = WithHeader(with_owner(entry, owner))
             if entry == OPEN_ENTRY:
                 return self._register(owned, timeout)
             return self.propose(owned, timeout=timeout)

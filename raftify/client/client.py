@@ -74,6 +74,7 @@ from raftify.peers import (
     split_addresses,
     with_port,
 )
+from raftify.sessions import WithHeader, escaped
 from raftify.state_machine import AbstractLogEntry
 from raftify.transport import connect as connect_over_grpc
 from raftify.transport.interface import Handshake, NodeApi, RemoteNode
@@ -244,6 +245,7 @@ class RaftServiceClient(MembershipChanges):
             ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
         """
         wanted = data if type(data) is bytes else payload(data)
+        wanted = escaped(wanted)
         return await self._on_leader(
             lambda node, remaining: node.propose(wanted, timeout=remaining), timeout
         )
@@ -294,7 +296,11 @@ class RaftServiceClient(MembershipChanges):
 
     def session(self) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
-        return Session(self.propose, self._timeout)
+
+        def propose(entry: bytes, timeout: float | None) -> Awaitable[bytes]:
+            return self.propose(WithHeader(entry), timeout=timeout)
+
+        return Session(propose, self._timeout)
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None

@@ -14,6 +14,7 @@ from typing import cast
 from raftify.core.types import Message, MessageType
 from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError
 from raftify.errors.arguments import as_list, short_repr
+from raftify.sessions import WithHeader
 from raftify.state_machine import AbstractLogEntry
 from raftify.wire import codec
 from raftify.wire.raft_service_pb2 import ProposeArgs
@@ -25,7 +26,7 @@ def payload(data: object, what: str = "a proposal") -> bytes:
     Raises:
         ConfigError: `data` is neither bytes nor an `AbstractLogEntry`.
     """
-    if type(data) is bytes:
+    if type(data) is bytes or type(data) is WithHeader:
         return data
     if isinstance(data, ProposeArgs):  # as in raftify for Rust
         if data.timeout_ms:

@@ -75,7 +75,7 @@ class Session:
     certificate can use it.
 
     Args:
-        propose: sends one attempt, and takes a `timeout`.
+        propose: sends one attempt without escaping its header, and takes a `timeout`.
         timeout: default seconds for all attempts of a call.
         max_attempts: a call ends after this many attempts with an unknown outcome; 0 for no limit.
             Set it if a request can stop the leader, so that it does not stop each next leader, too.

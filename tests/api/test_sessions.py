@@ -22,7 +22,7 @@ from raftify.errors import (
     StorageCorrupted,
 )
 from raftify.node.apply.runner import StateMachineRunner
-from raftify.sessions import OPEN_ENTRY, SessionTable, file_header, split_snapshot
+from raftify.sessions import OPEN_ENTRY, SessionTable, WithHeader, file_header, split_snapshot
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
@@ -35,7 +35,8 @@ def table(node: SimulatedNode) -> SessionTable:
 
 
 def request(session_id: bytes, number: int, lowest: int = 0) -> bytes:
-    return REQUEST.pack(SESSION_PREFIX, int.from_bytes(session_id), number, lowest) + b"a"
+    header = REQUEST.pack(SESSION_PREFIX, int.from_bytes(session_id), number, lowest)
+    return WithHeader(header + b"a")
 
 
 @pytest.mark.parametrize("caller", ["client", "follower"])
@@ -70,7 +71,7 @@ async def test_the_repetitions_end_if_the_result_was_dropped(
     results = list[bytes]()
 
     async def lose_the_response(entry: bytes, timeout: float | None) -> bytes:
-        results.append(await client.propose(entry, timeout=timeout))
+        results.append(await client.propose(WithHeader(entry), timeout=timeout))
         if entry != OPEN_ENTRY:
             raise OutcomeUnknown("lost")
         return results[-1]
@@ -84,7 +85,7 @@ async def test_the_repetitions_end_if_the_result_was_dropped(
 async def test_snapshots_contain_the_sessions(cluster: SimulatedCluster) -> None:
     leader, late = await cluster.leader(), await follower(cluster)
     late.crash()
-    session = await leader.raft.propose(OPEN_ENTRY)
+    session = await leader.raft.propose(WithHeader(OPEN_ENTRY))
     await leader.raft.propose_many([request(session, 0), request(session, 1, 1)])
     await leader.raft.purge_log(await leader.raft.make_snapshot())
     await asyncio.sleep(2)  # until then, the queue for the absent node keeps the entries
@@ -180,13 +181,13 @@ async def test_limits_and_invalid_headers(
 ) -> None:
     monkeypatch.setattr(sessions, "_MAX_SLOTS", 64)
     node = await cluster.leader()
-    ids = [await node.raft.propose(OPEN_ENTRY) for _ in range(9)]
+    ids = [await node.raft.propose(WithHeader(OPEN_ENTRY)) for _ in range(9)]
     with pytest.raises(SessionExpired):
         await node.raft.propose(request(ids[0], 0))
-    with pytest.raises(RejectEntry, match="reserved"):
-        await node.raft.propose(SESSION_PREFIX + b"short")
+    with pytest.raises(RejectEntry):
+        await node.raft.propose(WithHeader(SESSION_PREFIX + b"short"))
     forged_time = SESSION_PREFIX + b"\xff" * 17 + sessions.CLOCK_ENTRY[25:]
-    await node.raft.propose_many([forged_time] * 2, return_exceptions=True)
+    await node.raft.propose_many([WithHeader(forged_time)] * 2, return_exceptions=True)
     assert await node.raft.propose(request(ids[-1], 1 << 63, 1 << 63)) == b"a:1"
 
 
@@ -210,7 +211,7 @@ async def test_a_snapshot_can_begin_with_any_bytes(cluster: SimulatedCluster) ->
 @simulated(1, invariants=False)  # the results of stored entries are not known
 async def test_a_persistent_state_machine_gets_no_duplicate(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
-    session = await node.raft.propose(OPEN_ENTRY)
+    session = await node.raft.propose(WithHeader(OPEN_ENTRY))
     await node.raft.propose(request(session, 0))
     await node.raft.make_snapshot()
     await node.raft.propose(request(session, 1))

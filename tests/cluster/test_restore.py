@@ -17,7 +17,7 @@ from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfigError, DeadlineExceeded, PeerRejected, SessionExpired
 from raftify.peers import Peer
-from raftify.sessions import OPEN_ENTRY
+from raftify.sessions import OPEN_ENTRY, WithHeader
 from raftify.storage import LogReader
 from raftify.transport.connection.authority import Authority
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
@@ -102,17 +102,18 @@ async def test_a_restore_with_the_other_backend(machines: Machines, old: str, ne
 
 async def test_requests_that_are_repeated_after_a_restore(machines: Machines) -> None:
     def request(session: bytes, number: int) -> bytes:
-        return REQUEST.pack(SESSION_PREFIX, int.from_bytes(session), number, 0) + INCREMENT
+        header = REQUEST.pack(SESSION_PREFIX, int.from_bytes(session), number, 0)
+        return WithHeader(header + INCREMENT)
 
     del machines.addresses[1:]
     (old,) = await machines.start_all("old")
-    session = await old.propose(OPEN_ENTRY)
+    session = await old.propose(WithHeader(OPEN_ENTRY))
     await old.propose(request(session, 0))
     await old.make_snapshot()
     await old.propose(request(session, 1))
     await machines.run("backup", machines.addresses[0], machines.file)
     await old.propose(request(session, 2))
-    lost = [await old.propose(OPEN_ENTRY) for _ in range(10)]
+    lost = [await old.propose(WithHeader(OPEN_ENTRY)) for _ in range(10)]
     await machines.stack.aclose()
     await machines.restore("new0", machines.addresses[0])
     (new,) = await machines.start_all("new")
@@ -120,7 +121,7 @@ async def test_requests_that_are_repeated_after_a_restore(machines: Machines) ->
     # The first result is in the snapshot, the second in the log. The third request was lost.
     assert [await new.propose(request(session, n)) for n in range(3)] == [b"1", b"2", b"4"]
     # A client of a lost session must not receive the results of a new one.
-    assert await new.propose(OPEN_ENTRY) not in lost
+    assert await new.propose(WithHeader(OPEN_ENTRY)) not in lost
     with pytest.raises(SessionExpired):
         await new.propose(request(lost[0], 0))
 

@@ -118,7 +118,7 @@ def session_table(random: Random) -> None:
 
 
 def _header(random: Random, session_id: int) -> bytes:
-    numbers = random.choice((session_id, session_id, 0, 1, 2)), number(random), number(random)
+    numbers = random.choice((session_id, session_id, 0, 1, 2, 3)), number(random), number(random)
     return damaged(random, REQUEST.pack(SESSION_PREFIX, *numbers), 0.1)
 
 

@@ -19,7 +19,7 @@ from raftify.core.types import ConfState
 from raftify.errors import NodeRemoved, NodeStopped, RaftifyError
 from raftify.node.state import NodeState
 from raftify.peers import Membership, Peer
-from raftify.sessions import CLOCK_ENTRY
+from raftify.sessions import CLOCK_ENTRY, WithHeader
 from raftify.storage.interface import StoreIdentity
 from raftify.testing.fault_injection import Actor, RunContext, run_seed
 from raftify.testing.fault_injection.actors import default_actors
@@ -334,7 +334,7 @@ def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() 
             index = await cluster.converge()
             cluster.network.set_conditions(LinkConditions(delay=0.02))
             assert leader.process is not None
-            leader.process.run(leader.raft.propose_nowait, CLOCK_ENTRY)
+            leader.process.run(leader.raft.propose_nowait, WithHeader(CLOCK_ENTRY))
             await asyncio.sleep(0.01)
             assert leader.raft.metrics().last_index > index
             return index

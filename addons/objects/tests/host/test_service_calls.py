@@ -13,7 +13,7 @@ from raftify.errors import (
     QueryFailed,
     QuotaExceeded,
 )
-from raftify.sessions import RESERVE_HEADER
+from raftify.sessions import RESERVE_HEADER, WithHeader
 from raftify.testing.simulation import SimulatedCluster
 from raftify_objects.host.extension import calls_of
 from raftify_objects.host.service import Service
@@ -91,7 +91,7 @@ async def test_the_leader_s_program_can_use_a_part_of_the_reserve(
     with pytest.raises(QuotaExceeded):
         await leadership.append(b"x")
     with pytest.raises(QuotaExceeded):
-        await two.raft.propose(RESERVE_HEADER + b"x")
+        await two.raft.propose(WithHeader(RESERVE_HEADER + b"x"))
     calls = [leadership.append(b"y" * 1000, use_reserve=True) for _ in range(200)]
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert {type(result) for result in results} == {bytes, QuotaExceeded}

@@ -35,7 +35,7 @@ from raftify.errors import (
     RejectEntry,
     SessionExpired,
 )
-from raftify.sessions import LEADER_HEADER, OPEN_ENTRY, STAMP
+from raftify.sessions import LEADER_HEADER, OPEN_ENTRY, STAMP, WithHeader
 from raftify_objects.host.extension import calls_of
 from raftify_objects.leader import sessions
 from raftify_objects.leader.executor import Executor, ExecutorJob, Request
@@ -214,8 +214,9 @@ async def test_a_caller_cannot_propose_an_entry(members: Members) -> None:
     async with members.cluster.client() as client:
         for propose in (client.propose, client.session().propose, follower.raft.propose):
             for header in (b"", LEADER_HEADER, stamped):
-                with pytest.raises((RejectEntry, SessionExpired)):
-                    await propose(header + entry)
+                for data in (header + entry, WithHeader(header + entry)):
+                    with pytest.raises((RejectEntry, SessionExpired)):
+                        await propose(data)
     assert (await balance(members), all_records(leader.machine)) == (0, before)
     await leader.call(
         lambda raft: calls_of(raft).leadership(leader.runtime.state.term).append(entry)
