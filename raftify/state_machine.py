@@ -21,8 +21,10 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from io import BytesIO
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol, Self, cast
+from types import UnionType
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Protocol, Self, cast
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import signature_of
@@ -36,10 +38,15 @@ if TYPE_CHECKING:
     Machine_co = TypeVar(
         "Machine_co", bound="AbstractStateMachine", default="AbstractStateMachine", covariant=True
     )
+    #: The result of an entry. It is bytes for bytes, and for a class that declares no result.
+    Result = TypeVar("Result", default=bytes)
+    Result_co = TypeVar("Result_co", default=bytes, covariant=True)
 else:
     from typing import TypeVar
 
     Machine_co = TypeVar("Machine_co", bound="AbstractStateMachine", covariant=True)
+    Result = TypeVar("Result")
+    Result_co = TypeVar("Result_co", covariant=True)
 
 #: The user's state machine class as a parameter of a function.
 Machine = TypeVar("Machine", bound="AbstractStateMachine")
@@ -55,19 +62,23 @@ class BinaryWriter(Protocol):
         """Write all of `data`, and return its length in bytes."""
 
 
-class AbstractLogEntry:
-    """Base class for typed log entries. `Raft.propose` accepts them and replicates their bytes.
+class AbstractLogEntry(Generic[Result_co]):
+    """Base class for typed log entries and queries. Its argument is the type of the result.
 
         @dataclass
-        class Set(AbstractLogEntry):
+        class Set(AbstractLogEntry[str | None]):
             key: str
             value: str
 
+    `await raft.propose(Set("a", "b"))` then returns the `str | None` that `apply` has returned. The
+    result travels as JSON. Without an argument, the result is bytes.
+
     A dataclass needs neither method. It becomes JSON, such as `{"Set":{"key":"a","value":"b"}}`.
     `decode` checks the type hints, and `decode` of a base class finds the subclass by its name. A
-    later release can add a subclass, or a field with the default None. Use either only when all
-    members have it. Do not rename or remove one, because a restart decodes old entries again.
-    Each `decode` runs `__post_init__`, so take a time or a random value from `default_factory`.
+    later release can add a class, or a field with a constant default. The leader refuses an entry
+    that uses them until all members have them. Do not rename or remove one, because a node can
+    decode old entries again. Each `decode` runs `__post_init__`, so take a time or a random value
+    from `default_factory`.
     """
 
     def encode(self) -> bytes:
@@ -90,7 +101,7 @@ class AbstractLogEntry:
         """
         from raftify.wire.entry_json import decode_entry  # noqa: PLC0415 - loads msgspec
 
-        return decode_entry(cls, data)
+        return cast("Self", decode_entry(cls, data))
 
 
 class AbstractStateMachine(ABC):
@@ -116,11 +127,12 @@ class AbstractStateMachine(ABC):
     thread switch.
 
     Attributes:
-        entry_type: set it to the class of your entries, before the node is created. The leader
-            calls its `decode` for each proposal, on the event loop. If that raises, the caller gets
-            UnsupportedCommand, and nothing is appended. `apply` still receives the bytes. It must
-            not catch an error of `decode`, because a member with an older release would then skip
-            an entry that the others apply.
+        entry_type: the class of your entries, or a union such as `Set | Delete`. Subclasses count,
+            too. `apply` then receives an entry instead of bytes, and returns a value of the type
+            that its class declares. The leader refuses a proposal that a member cannot decode, with
+            UnsupportedCommand. A member that still meets one applies nothing until it is upgraded.
+            Set the attribute before the node is created.
+        query_type: the same for the argument and the result of `query`.
         entry_index: the log index of the entry that `apply` receives, or of the state that
             `restore` receives. The node sets it before each of these calls, and before `digest`.
         entry_term: the term of the entry that `apply` receives. It is equal on all members. After a
@@ -132,14 +144,20 @@ class AbstractStateMachine(ABC):
             also set them in `restore`. An invalid value becomes a problem itself.
     """
 
-    entry_type: type[AbstractLogEntry] | None = None
+    entry_type: type[AbstractLogEntry[Any]] | UnionType | None = None
+    query_type: type[AbstractLogEntry[Any]] | UnionType | None = None
     entry_index: int = 0
     entry_term: int = 0
     problems: Sequence[Problem] = ()
 
     @abstractmethod
-    def apply(self, data: bytes) -> bytes | Awaitable[bytes]:
-        """Apply one committed entry. The return value on the leader is the result of `propose`."""
+    def apply(self, data: Any, /) -> Any:
+        """Apply one committed entry. The return value on the leader is the result of `propose`.
+
+        Without `entry_type`, the method takes bytes and returns bytes. With it, a result of a wrong
+        type does not stop the node: the caller gets OutcomeUnknown, which says that the entry has
+        taken effect.
+        """
 
     @abstractmethod
     def snapshot(self) -> bytes | Awaitable[bytes]:
@@ -154,22 +172,41 @@ class AbstractStateMachine(ABC):
     def restore(self, data: bytes) -> Awaitable[None] | None:
         """Replace the complete state by `data`, which `snapshot` returned on some node."""
 
-    def query(self, data: bytes) -> bytes | Awaitable[bytes]:
+    def query(self, data: Any, /) -> Any:
         """Return the response to a read request, without changing the state; see `Raft.query`.
 
         This method is optional. It runs on one node only, so a change would make that node diverge.
-        If it raises, the caller gets QueryFailed and the node continues.
+        If it raises, the caller gets QueryFailed and the node continues. Without `query_type`, it
+        takes bytes and returns bytes.
         """
         raise NotImplementedError(f"{type(self).__name__} has no query method")
+
+    def batch(self) -> AbstractContextManager[object] | AbstractAsyncContextManager[object]:
+        """Return a context manager that surrounds consecutive calls of `apply`.
+
+        This method is optional. It lets a database commit once for many entries:
+
+            @contextmanager
+            def batch(self):
+                with self.database:
+                    yield
+                    self.database.execute("UPDATE applied SET i = ?", (self.entry_index,))
+
+        The block runs where `apply` runs, and can be asynchronous if `apply` is. It starts no
+        further entry after 20 ms, and it can be empty. No read or snapshot runs inside it, and the
+        callers get their results after its end. RejectEntry does not reach it, and undoes nothing.
+        Any other exception stops the node, also if the block suppresses it.
+        """
+        return nullcontext()
 
     def applied_index(self) -> int | None:
         """Return the index of the last entry in the state that this object loaded from a disk.
 
         This method is optional, for a state machine that keeps its data in a database or in files.
         The node calls it once, on a thread, when it starts. It then applies only later entries.
-        `apply` must store `entry_index` in the same transaction as the effect of the entry, and
-        `restore` must store it together with the new state, so that a crash cannot separate the
-        two. Return 0 if there is no data yet.
+        `apply` or `batch` must store `entry_index` in the same transaction as the effect of the
+        entry, and `restore` must store it together with the new state, so that a crash cannot
+        separate the two. Return 0 if there is no data yet.
 
         If it returns None, the node restores its latest snapshot.
         """

@@ -7,17 +7,19 @@ gRPC transport, or its `ClusterSettings`. No function here opens a port or the s
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from inspect import iscoroutinefunction
+from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
 from random import Random
+from typing import Any, get_args
 
 from raftify.cluster.discovery import ClusterSettings
 from raftify.config import Config
 from raftify.config.protection import check_protected, with_environment
 from raftify.config.secret import SecretTls
 from raftify.errors import ConfigError
-from raftify.errors.arguments import check_bool, check_int, short_repr
+from raftify.errors.arguments import check_bool, check_int, short_repr, signature_of
 from raftify.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.peers import Address, check_machine_name, reachable_address, split_addresses
 from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
@@ -25,6 +27,7 @@ from raftify.storage.interface import StableStorage
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Transport
 from raftify.transport.protocol.handshake import MAX_VERSION_BYTES
+from raftify.typed import EntryClasses, resolve_hint
 
 
 def check_bootstrap(
@@ -75,17 +78,46 @@ def _check_methods(machine: AbstractStateMachine) -> None:
     if isinstance(machine, PersistentStateMachine):
         names += ["apply", "read_checkpoint", "resume", "reset", "close"]
     methods = {f"{type(machine).__name__}.{name}": getattr(machine, name) for name in names}
-    kind: object = machine.entry_type
-    if kind is not None:
-        if not (isinstance(kind, type) and issubclass(kind, AbstractLogEntry)):
-            raise ConfigError(
-                f"entry_type must be one subclass of AbstractLogEntry, not {short_repr(kind)}: "
-                "for several classes, use their common base class"
-            )
-        methods[f"{kind.__name__}.decode"] = kind.decode
     for name, method in methods.items():
         if iscoroutinefunction(method):
             raise ConfigError(f"{name} must be a plain `def`, because the node does not await it")
+    _check_argument(machine, "apply", "entry_type")
+    _check_argument(machine, "query", "query_type")
+    _check_batch(machine)
+
+
+def _check_argument(machine: AbstractStateMachine, method: str, attribute: str) -> None:
+    """Check `attribute`, and compare it with the type hint of the argument of `method`."""
+    function = getattr(machine, method)
+    argument = next(iter(signature_of(function).parameters.values()), None)
+    hint = None if argument is None else argument.annotation
+    with suppress(NameError, AttributeError, TypeError):  # it can name a local class
+        hint = resolve_hint(hint, function.__module__)
+    name = f"{type(machine).__name__}.{method}"
+    if (kind := getattr(machine, attribute)) is not None:
+        EntryClasses(kind)
+        if hint is bytes:
+            raise ConfigError(
+                f"{name} expects bytes, but with `{attribute}` it receives the decoded object: "
+                f"change its argument, and remove its call of `decode`. Or remove `{attribute}`"
+            )
+        return
+    classes: Sequence[Any] = get_args(hint) or [hint]
+    if all(isinstance(each, type) and issubclass(each, AbstractLogEntry) for each in classes):
+        names = " | ".join(each.__name__ for each in classes)
+        raise ConfigError(f"{name} would receive bytes: add `{attribute} = {names}` to the class")
+
+
+def _check_batch(machine: AbstractStateMachine) -> None:
+    batch = type(machine).batch
+    name = f"{type(machine).__name__}.batch"
+    if iscoroutinefunction(batch) or isgeneratorfunction(batch) or isasyncgenfunction(batch):
+        raise ConfigError(
+            f"{name} must return a context manager: use `@contextmanager` or "
+            "`@asynccontextmanager`, and `yield`"
+        )
+    if isasyncgenfunction(unwrap(batch)) and not iscoroutinefunction(machine.apply):
+        raise ConfigError(f"`apply` is a plain `def`, so {name} needs `@contextmanager`")
 
 
 def node_config(config: Config, addresses: Iterable[str | None]) -> Config:

@@ -107,7 +107,7 @@ class Authenticator:
         state = self._state
         inputs = (
             state.identity, state.membership, state.durable_membership, state.address,
-            state.peer_address, state.joining_cluster_uid,
+            state.peer_address, state.joining_cluster_uid, state.pause,
         )  # fmt: skip
         if inputs != self._inputs:
             self._own, self._verified = {}, {}
@@ -131,6 +131,7 @@ class Authenticator:
             receiver_proof=receiver_proof(peer.store_id, own_id, to_id) if peer else "",
             to_name=peer.name if peer else "",
             program_version=state.program_version,
+            entry_schemas=state.entry_schemas,
         )
 
     def _member(self, node_id: int) -> Peer | None:

@@ -123,6 +123,7 @@ from raftify.peers import InitialRole
 from raftify.state_machine import Machine_co
 from raftify.storage.interface import StableStorage, WriteBatch
 from raftify.transport.interface import RemoteNode, Transport
+from raftify.typed import EntryClasses
 from raftify.wire.report import NodeReport, RunningState
 
 #: The id in the core until the cluster has given this node an id. The core sends no messages
@@ -197,7 +198,8 @@ class RaftNode(Generic[Machine_co]):
         state.state_machine = self.state_machine
         state.peer_address = cluster.peer_address
         state.initial_role = InitialRole.LEARNER if self.config.learner else InitialRole.VOTER
-        state.entry_type = self.state_machine.entry_type
+        if self.state_machine.entry_type is not None:
+            state.entry_classes = EntryClasses(self.state_machine.entry_type)
         attributes = extension_attributes(self.state_machine)
         state.program_version = attributes.program_version
         state.proposal_refusal = attributes.proposal_refusal
@@ -583,6 +585,7 @@ class RaftNode(Generic[Machine_co]):
         """Return the coroutines that run as long as the node, by the name of their task."""
         on_tick = (
             self.context.queue.put_tick,
+            self._publish_pause,
             self._snapshots.on_tick,
             self._stop_snapshot.on_tick,
             self._own_membership.on_tick,
@@ -766,6 +769,9 @@ class RaftNode(Generic[Machine_co]):
                 self.logger.warning("could not record the removal of this node: %s", error)
 
     # -- events of the parts ----------------------------------------------------------------
+
+    def _publish_pause(self) -> None:
+        self.state.pause = self._runner.condition.pause
 
     def _on_persisted(self, number: int) -> None:
         self.quota.on_persisted(number)

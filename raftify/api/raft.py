@@ -29,7 +29,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from random import Random
-from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
+from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from raftify.api import join_leave
 from raftify.api.arguments import (
@@ -49,8 +49,8 @@ from raftify.api.wait import Wait, Watch
 from raftify.callers import response_bytes
 from raftify.client import create_client
 from raftify.client.membership import MembershipChanges, first_members
+from raftify.client.payloads import decode_results, only_results, payload, payloads
 from raftify.client.payloads import message as checked_message
-from raftify.client.payloads import only_results, payload, payloads
 from raftify.client.session import Session
 from raftify.cluster.open_store import (
     bootstrap_settings,
@@ -73,7 +73,7 @@ from raftify.errors import (
     StorageLocked,
     is_retryable,
 )
-from raftify.errors.arguments import check_bool, check_int, seconds, user_path
+from raftify.errors.arguments import as_list, check_bool, check_int, seconds, user_path
 from raftify.errors.text import line_logger
 from raftify.errors.timeouts import without_timeout
 from raftify.health.report import EntryDecoder, with_decoded
@@ -90,10 +90,11 @@ from raftify.peers import (
     split_addresses,
 )
 from raftify.sessions import OPEN_ENTRY, WithHeader, escaped, with_owner
-from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
+from raftify.state_machine import AbstractLogEntry, Machine, Machine_co, Result
 from raftify.storage.interface import StableStorage
 from raftify.transport.interface import NodeApi, Transport
 from raftify.transport.protocol.handshake import validate_unary_message
+from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
 from raftify.wire.report import Metrics, NodeReport, RunningState
 
@@ -611,16 +612,35 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
     # -- proposals and reads ----------------------------------------------------------------
 
+    @overload
     async def propose(
         self,
-        data: bytes | AbstractLogEntry | ProposeArgs,
+        data: bytes | ProposeArgs,
         *,
         timeout: float | None = None,
         term: int | None = None,
         wait_for_apply: bool = True,
-    ) -> bytes:
+    ) -> bytes: ...
+    @overload
+    async def propose(
+        self,
+        data: AbstractLogEntry[Result],
+        *,
+        timeout: float | None = None,
+        term: int | None = None,
+        wait_for_apply: bool = True,
+    ) -> Result: ...
+    async def propose(
+        self,
+        data: bytes | AbstractLogEntry[Any] | ProposeArgs,
+        *,
+        timeout: float | None = None,
+        term: int | None = None,
+        wait_for_apply: bool = True,
+    ) -> Any:
         """Replicate one entry; return the result of the state machine's `apply`.
 
+        The result has the type that the class of the entry declares. For bytes, it is bytes.
         A follower forwards the entry to the leader, and waits until its own state machine has
         applied it, too. Without a leader, the call waits for one.
 
@@ -636,14 +656,18 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 lead in it, or transfers its leadership. Nothing was appended.
             NoLeader: no leader accepted the entry within `timeout`. Nothing was appended.
             RejectEntry: `apply` rejected the entry.
-            UnsupportedCommand: the leader's `entry_type` cannot decode it. Nothing was appended.
+            UnsupportedCommand: a member's `entry_type` cannot decode it. Nothing was appended.
             ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
             OutcomeUnknown (also as DeadlineExceeded): the entry may or may not take effect.
             LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
             NodeStopped: this node stopped.
         """
-        wanted = data if type(data) is bytes else payload(data)
-        wanted = escaped(wanted)
+        if isinstance(data, AbstractLogEntry):
+            call = self.propose(
+                payload(data), timeout=timeout, term=term, wait_for_apply=wait_for_apply
+            )
+            return await decoded(data, call)
+        wanted = escaped(data if type(data) is bytes else payload(data))
         node = self._node
         if wait_for_apply is not True:
             check_bool("wait_for_apply", wait_for_apply)
@@ -682,26 +706,26 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     @overload
     async def propose_many(
         self,
-        data: Sequence[bytes | AbstractLogEntry],
+        data: Sequence[bytes | AbstractLogEntry[Result]],
         *,
         timeout: float | None = None,
         return_exceptions: Literal[False] = False,
-    ) -> list[bytes]: ...
+    ) -> list[Result]: ...
     @overload
     async def propose_many(
         self,
-        data: Sequence[bytes | AbstractLogEntry],
+        data: Sequence[bytes | AbstractLogEntry[Result]],
         *,
         timeout: float | None = None,
         return_exceptions: bool,
-    ) -> list[bytes | RaftifyError]: ...
+    ) -> list[Result | RaftifyError]: ...
     async def propose_many(
         self,
-        data: Sequence[bytes | AbstractLogEntry],
+        data: Sequence[bytes | AbstractLogEntry[Result]],
         *,
         timeout: float | None = None,
         return_exceptions: bool = False,
-    ) -> list[bytes] | list[bytes | RaftifyError]:
+    ) -> list[Any]:
         """Replicate many entries; return the result of each, in the order of `data`.
 
         The entries are appended in this order, except those that the leader rejected at first, for
@@ -717,16 +741,18 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             OutcomeUnknown: other failures. The entries are no transaction, so some of them can
                 have taken effect. The first error is the `__cause__`.
         """
-        wanted = payloads(data)
+        requests = as_list("data", data)
+        wanted = payloads(requests)
         check_bool("return_exceptions", return_exceptions)
         timeout = seconds(timeout, self._node.config.proposal_timeout)
         proposing = self._node.leader.propose_many(list(map(escaped, wanted)), timeout=timeout)
         results = await self._node.context.latencies.write.measure_many(proposing)
+        decode_results(requests, results)
         return results if return_exceptions else only_results(results)
 
     def propose_nowait(
-        self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
-    ) -> asyncio.Future[bytes]:
+        self, data: bytes | AbstractLogEntry[Result], *, timeout: float | None = None
+    ) -> asyncio.Future[Result]:
         """Replicate one entry without waiting. The future has the result or error of `propose`.
 
         The future may be ignored. So the node also logs a failure, at most once in ten seconds.
@@ -736,12 +762,16 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         wanted = payload(data)
         timeout = seconds(timeout, self._node.config.proposal_timeout)
         self._node.state.check_loop()
-        task = asyncio.get_running_loop().create_task(self.propose(wanted, timeout=timeout))
+
+        async def propose() -> Result:
+            return await decoded(data, self.propose(wanted, timeout=timeout))
+
+        task = asyncio.get_running_loop().create_task(propose())
         self._node.context.background.add(task)
         task.add_done_callback(self._log_failure)
         return task
 
-    def _log_failure(self, proposal: asyncio.Future[bytes]) -> None:
+    def _log_failure(self, proposal: asyncio.Future[Any]) -> None:
         error = None if proposal.cancelled() else proposal.exception()
         if error is not None and (now := proposal.get_loop().time()) >= self._next_warning:
             self._next_warning = now + _WARNING_SECONDS
@@ -776,9 +806,21 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         finally:
             self._registrations.release()
 
+    @overload
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None
-    ) -> bytes:
+    ) -> bytes: ...
+    @overload
+    async def query(
+        self, data: AbstractLogEntry[Result], *, stale: bool = False, timeout: float | None = None
+    ) -> Result: ...
+    async def query(
+        self,
+        data: bytes | AbstractLogEntry[Any],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> Any:
         """Return the response of this node's state machine to a query, without a log entry.
 
         The read is linearizable on every node: it sees all writes that were acknowledged before the
@@ -790,7 +832,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 node has never had data: the call then waits for the data, or raises NoLeader.
 
         Raises:
-            ConfigError: `data` is not bytes.
+            ConfigError: `data` is neither bytes nor an object of `query_type`.
             QueryFailed: the state machine has no `query`, or `query` raised an exception. The node
                 continues.
             ProposalDropped: this node builds its damaged state again. Retry later.
@@ -799,6 +841,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         node = self._node
         question = payload(data, "a query")
+        if isinstance(data, AbstractLogEntry):
+            return await decoded(data, self.query(question, stale=stale, timeout=timeout))
         timeout = seconds(timeout, node.config.proposal_timeout)
         reads = node.stale_reads if check_bool("stale", stale) else node.reads
         response: bytes = await reads.read(question, timeout)

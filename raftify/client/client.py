@@ -30,14 +30,14 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from typing import Literal, Self, TypeVar, cast, overload
+from typing import Any, Literal, Self, TypeVar, cast, overload
 
 from raftify.client.crash_guard import CrashGuard
 from raftify.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.client.leader_call import LeaderCall, NodeRequest
 from raftify.client.membership import MembershipChanges, first_members
+from raftify.client.payloads import decode_results, only_results, payload, payloads
 from raftify.client.payloads import message as checked_message
-from raftify.client.payloads import only_results, payload, payloads
 from raftify.client.session import Session
 from raftify.client.spread_reads import SpreadReads
 from raftify.client.stale_reads import StaleReads
@@ -75,10 +75,11 @@ from raftify.peers import (
     with_port,
 )
 from raftify.sessions import WithHeader, escaped
-from raftify.state_machine import AbstractLogEntry
+from raftify.state_machine import AbstractLogEntry, Result
 from raftify.transport import connect as connect_over_grpc
 from raftify.transport.interface import Handshake, NodeApi, RemoteNode
 from raftify.transport.protocol.handshake import sender_proof
+from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
 from raftify.wire.report import Metrics, NodeReport, metrics_fields
 
@@ -232,9 +233,17 @@ class RaftServiceClient(MembershipChanges):
 
     # -- proposals and reads ----------------------------------------------------------------
 
+    @overload
     async def propose(
-        self, data: bytes | AbstractLogEntry | ProposeArgs, *, timeout: float | None = None
-    ) -> bytes:
+        self, data: bytes | ProposeArgs, *, timeout: float | None = None
+    ) -> bytes: ...
+    @overload
+    async def propose(
+        self, data: AbstractLogEntry[Result], *, timeout: float | None = None
+    ) -> Result: ...
+    async def propose(
+        self, data: bytes | AbstractLogEntry[Any] | ProposeArgs, *, timeout: float | None = None
+    ) -> Any:
         """Replicate one entry; return the result of the state machine's `apply` on the leader.
 
         After OutcomeUnknown, check the state before you propose the entry again, or use `session`.
@@ -244,8 +253,9 @@ class RaftServiceClient(MembershipChanges):
             RejectEntry: `apply` rejected the entry.
             ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
         """
-        wanted = data if type(data) is bytes else payload(data)
-        wanted = escaped(wanted)
+        if isinstance(data, AbstractLogEntry):
+            return await decoded(data, self.propose(payload(data), timeout=timeout))
+        wanted = escaped(data if type(data) is bytes else payload(data))
         return await self._on_leader(
             lambda node, remaining: node.propose(wanted, timeout=remaining), timeout
         )
@@ -253,26 +263,26 @@ class RaftServiceClient(MembershipChanges):
     @overload
     async def propose_many(
         self,
-        data: Sequence[bytes | AbstractLogEntry],
+        data: Sequence[bytes | AbstractLogEntry[Result]],
         *,
         timeout: float | None = None,
         return_exceptions: Literal[False] = False,
-    ) -> list[bytes]: ...
+    ) -> list[Result]: ...
     @overload
     async def propose_many(
         self,
-        data: Sequence[bytes | AbstractLogEntry],
+        data: Sequence[bytes | AbstractLogEntry[Result]],
         *,
         timeout: float | None = None,
         return_exceptions: bool,
-    ) -> list[bytes | RaftifyError]: ...
+    ) -> list[Result | RaftifyError]: ...
     async def propose_many(
         self,
-        data: Sequence[bytes | AbstractLogEntry],
+        data: Sequence[bytes | AbstractLogEntry[Result]],
         *,
         timeout: float | None = None,
         return_exceptions: bool = False,
-    ) -> list[bytes] | list[bytes | RaftifyError]:
+    ) -> list[Any]:
         """Replicate many entries; return the result of each, in the order of `data`.
 
         Args:
@@ -284,7 +294,8 @@ class RaftServiceClient(MembershipChanges):
             OutcomeUnknown: other failures. The entries are no transaction, so some of them can
                 have taken effect. The first error is the `__cause__`.
         """
-        wanted = payloads(data)
+        requests = as_list("data", data)
+        wanted = payloads(requests)
         check_bool("return_exceptions", return_exceptions)
         limit = checked_seconds(timeout, self._timeout)
         results = await asyncio.gather(
@@ -292,6 +303,7 @@ class RaftServiceClient(MembershipChanges):
             return_exceptions=True,
         )
         outcomes = [_result_or_error(result) for result in results]
+        decode_results(requests, outcomes)
         return outcomes if return_exceptions else only_results(outcomes)
 
     def session(self) -> Session:
@@ -302,9 +314,21 @@ class RaftServiceClient(MembershipChanges):
 
         return Session(propose, self._timeout)
 
+    @overload
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None
-    ) -> bytes:
+    ) -> bytes: ...
+    @overload
+    async def query(
+        self, data: AbstractLogEntry[Result], *, stale: bool = False, timeout: float | None = None
+    ) -> Result: ...
+    async def query(
+        self,
+        data: bytes | AbstractLogEntry[Any],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> Any:
         """Return the response of the leader's state machine to a query, without a log entry.
 
         The read is linearizable: it sees all writes that were acknowledged before the call.
@@ -319,6 +343,8 @@ class RaftServiceClient(MembershipChanges):
             QueryFailed: the state machine has no `query`, or `query` raised an exception.
             PeerUnreachable: with `stale`, no member with a usable state answered within `timeout`.
         """
+        if isinstance(data, AbstractLogEntry):
+            return await decoded(data, self._query(payload(data), stale, timeout, None))
         return await self._query(data, stale, timeout, None)
 
     def _query(

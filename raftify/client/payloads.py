@@ -9,13 +9,15 @@ be serialized. A wrong type raises ConfigError. The size of a payload is not che
 
 from __future__ import annotations
 
-from typing import cast
+from collections.abc import Sequence
+from typing import Any
 
 from raftify.core.types import Message, MessageType
 from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError
-from raftify.errors.arguments import as_list, short_repr
+from raftify.errors.arguments import short_repr
 from raftify.sessions import WithHeader
 from raftify.state_machine import AbstractLogEntry
+from raftify.typed import decode_result, result_codec
 from raftify.wire import codec
 from raftify.wire.raft_service_pb2 import ProposeArgs
 
@@ -32,7 +34,10 @@ def payload(data: object, what: str = "a proposal") -> bytes:
         if data.timeout_ms:
             raise ConfigError("timeout_ms is only for the generated stub: pass `timeout` instead")
         return data.msg
-    encoded: object = data.encode() if isinstance(data, AbstractLogEntry) else data
+    encoded = data
+    if isinstance(data, AbstractLogEntry):
+        result_codec(data)  # an invalid type must raise before the entry has an effect
+        encoded = data.encode()
     if isinstance(encoded, bytes | bytearray | memoryview):
         return bytes(encoded)
     if encoded is not data:
@@ -58,12 +63,26 @@ def message(value: object) -> Message:
     return value
 
 
-def payloads(data: object) -> list[bytes]:
+def payloads(requests: Sequence[object]) -> list[bytes]:
     """Return the bytes of several proposals; see `payload`."""
-    return [item if type(item) is bytes else payload(item) for item in as_list("data", data)]
+    return [item if type(item) is bytes else payload(item) for item in requests]
 
 
-def only_results(outcomes: list[bytes | RaftifyError]) -> list[bytes]:
+def decode_results(requests: Sequence[object], outcomes: list[Any]) -> None:
+    """Decode the outcomes of those `requests` that are entries, in place."""
+    for position, request in enumerate(requests):
+        if isinstance(request, AbstractLogEntry):
+            outcome = outcomes[position]
+            try:
+                if isinstance(outcome, LocalApplyPending):
+                    outcome.result = decode_result(request, outcome.result)
+                elif isinstance(outcome, bytes):
+                    outcomes[position] = decode_result(request, outcome)
+            except OutcomeUnknown as error:
+                outcomes[position] = error
+
+
+def only_results(outcomes: list[Any]) -> list[Any]:
     """Return the results of several proposals, or raise an error that is true for all of them.
 
     The error of one entry can be wrong for the call. After `Rejected`, a program may repeat the
@@ -71,7 +90,7 @@ def only_results(outcomes: list[bytes | RaftifyError]) -> list[bytes]:
     """
     errors = [outcome for outcome in outcomes if isinstance(outcome, RaftifyError)]
     if not errors:
-        return cast("list[bytes]", outcomes)
+        return outcomes
     first = errors[0]
     is_common = all(type(outcome) is type(first) for outcome in outcomes)
     if is_common and isinstance(first, LocalApplyPending):

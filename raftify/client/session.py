@@ -33,7 +33,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Any, Final, overload
 
 from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.client.payloads import payload
@@ -56,7 +56,8 @@ from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import has_used_timeout, name_timeout, without_timeout
 from raftify.sessions import OPEN_ENTRY
-from raftify.state_machine import AbstractLogEntry
+from raftify.state_machine import AbstractLogEntry, Result
+from raftify.typed import decoded
 
 #: Seconds before the first repetition of a request. The delay doubles up to `_MAX_DELAY`.
 _FIRST_DELAY: Final = 0.01
@@ -109,9 +110,15 @@ class Session:
         #: The numbers above `_lowest_pending` whose calls have ended.
         self._finished: set[int] = set()
 
+    @overload
+    async def propose(self, data: bytes, *, timeout: float | None = None) -> bytes: ...
+    @overload
     async def propose(
-        self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
-    ) -> bytes:
+        self, data: AbstractLogEntry[Result], *, timeout: float | None = None
+    ) -> Result: ...
+    async def propose(
+        self, data: bytes | AbstractLogEntry[Any], *, timeout: float | None = None
+    ) -> Any:
         """Replicate one entry; return the result of the state machine's `apply`.
 
         If the leader fails or a response is lost, the call repeats the entry until its deadline.
@@ -129,6 +136,8 @@ class Session:
                 result was too large to be stored. The message then says that the request has run.
             RaftifyError: as for `Raft.propose`. After `Rejected`, no attempt had an effect.
         """
+        if isinstance(data, AbstractLogEntry):
+            return await decoded(data, self.propose(payload(data), timeout=timeout))
         wanted = data if type(data) is bytes else payload(data)
         limit = seconds(timeout, self._timeout)
         deadline = asyncio.get_running_loop().time() + limit

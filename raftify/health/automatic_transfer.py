@@ -4,7 +4,7 @@ Raft replaces only a silent leader. A leader with a slow disk, event loop, state
 still sends heartbeats, and delays all writes. `ClusterHealth` compares the members once per
 election timeout. A member that is much slower than others is *suspect* at once, and *degraded*
 after three comparisons in a row. An active member that is not suspect is *healthy*. This module
-decides when to transfer, and `LeaderTransfer` does it. At each tick, the leader checks three cases:
+decides when to transfer, and `LeaderTransfer` does it. At each tick, the leader checks four cases:
 
 1. It is degraded, and hangs: a write has exceeded `Config.disk_stall_timeout`, or a call of the
    state machine 10 s. It transfers at once to a voter that is at least twice as fast, also to a
@@ -15,6 +15,7 @@ decides when to transfer, and `LeaderTransfer` does it. At each tick, the leader
 3. It is not degraded, but its `RaftConfig.priority` is negative. When it has led for 2.5 election
    timeouts plus the hold-down, it transfers to a healthy voter that has caught up, runs the same
    program version, and has a higher priority.
+4. It cannot decode a committed entry. It transfers at once to a voter that can lead.
 
 A degraded leader can step down instead, so that the others elect a leader. It does so after three
 attempts in a row have failed, because its fault can be the cause. For example, a transfer needs a
@@ -95,7 +96,7 @@ _PROVEN: Final = 10
 
 
 class AutomaticTransfer:
-    """Transfers leadership if this leader is degraded, or has a negative priority."""
+    """Transfers leadership if this leader is degraded or paused, or has a negative priority."""
 
     def __init__(self, context: NodeContext, transfer: LeaderTransfer) -> None:
         self._context = context
@@ -126,6 +127,10 @@ class AutomaticTransfer:
         self._observe_leader(now)
         is_leaving = state.is_quitting or self._context.raw.lead_transferee
         if not state.is_leader or is_leaving or now < self._next_attempt:
+            return
+        if state.pause:
+            if to := self._transfer.choose(self._transfer.able_voters()):
+                self._start(to, now)
             return
         for found, since in self._health.degraded.items():
             if found.kind is ProblemKind.NETWORK and not self._has_measured_links(now):

@@ -317,6 +317,14 @@ class HealthMonitor:
         """Yield the problems that the state machine reports, and why its state is not usable."""
         for reported in problems_of(self._runner.state_machine):
             yield replace(reported, node_id=self._state.node_id)
+        if pause := self._runner.condition.pause:
+            yield self._own(ProblemKind.STATE_MACHINE, f"this node {pause}")
+        elif self._state.is_leader and (others := self._activity.other_schemas()):
+            text = (
+                f"the entry classes of {' and '.join(others)} differ from the leader's. Until the "
+                "rollout is complete, it refuses the entries that a member cannot read"
+            )
+            yield Problem(ProblemKind.MIXED_RELEASES, text, is_warning=True)
         if self._runner.condition.is_disputed:
             text = "the state differs from the leader's, and reads wait for a comparison"
             yield self._own(ProblemKind.STATE_MACHINE, text)

@@ -51,10 +51,10 @@ from raftify.core.types import INVALID_ID, Message, Role
 from raftify.errors import ConfigError, NodeStopped, NotLeader
 from raftify.errors.timeouts import timed_out
 from raftify.node.call_records import CallRecords
-from raftify.peers import InitialRole, Membership, Peer, node_label
-from raftify.state_machine import AbstractLogEntry
+from raftify.peers import InitialRole, Membership, Peer, label_of, node_label
 from raftify.storage.interface import StoreIdentity
 from raftify.storage.log_state import BOOTSTRAP_INDEX
+from raftify.typed import EntryClasses
 from raftify.wire.problem import Problem
 from raftify.wire.report import RunningState
 
@@ -189,8 +189,10 @@ class NodeState:
         self.failure: BaseException | None = None
         #: The user's state machine.
         self.state_machine: object = None
-        #: `AbstractStateMachine.entry_type` of this node.
-        self.entry_type: type[AbstractLogEntry] | None = None
+        #: The classes in `AbstractStateMachine.entry_type` of this node.
+        self.entry_classes: EntryClasses | None = None
+        #: `StateCondition.pause` at the last tick: this node cannot decode a committed entry.
+        self.pause = ""
         #: `ExtensionAttributes.program_version` of this node.
         self.program_version = b""
         #: `ExtensionAttributes.proposal_refusal` of this node.
@@ -240,7 +242,14 @@ class NodeState:
     def may_campaign_early(self) -> bool:
         """True if this node may start an election before its election timeout."""
         enabled = self.runtime_config
-        return enabled.tick and enabled.elect and not self.rival_uid and not self.is_quitting
+        is_hindered = self.rival_uid or self.is_quitting or self.pause
+        return enabled.tick and enabled.elect and not is_hindered
+
+    @property
+    def entry_schemas(self) -> bytes:
+        """See `Handshake.entry_schemas`."""
+        # No refusal can help a paused node. It would only block entries that are in use already.
+        return b"" if self.entry_classes is None or self.pause else self.entry_classes.schemas
 
     @property
     def leader_address(self) -> str:
@@ -456,6 +465,9 @@ class PeerActivity:
         self.feature_levels: dict[int, int] = {}
         #: Likewise, the `program_version` of each member. None after its connection has failed.
         self.program_versions: dict[int, bytes | None] = {}
+        #: The last `Handshake.entry_schemas` of each member. They stay while the member is down,
+        #: and when the leader changes. They precede each vote, so a leader has those of a majority.
+        self.entry_schemas: dict[int, bytes] = {}
         #: By member: how often it has answered a probe again after a failed connection.
         self.reconnects: Counter[int] = Counter()
         #: When the last probe of each member arrived, and since when this node sends probes.
@@ -484,6 +496,16 @@ class PeerActivity:
             # The member may have restarted. If it is still stopping, its next response says so.
             self.stopping.discard(node_id)
         self.program_versions[node_id] = version
+
+    def other_schemas(self) -> dict[str, bytes]:
+        """Return the known `entry_schemas` that differ from this node's, by the member's label."""
+        membership = self._state.membership
+        own = self._state.entry_schemas
+        return {
+            label_of(membership, node_id): schemas
+            for node_id, schemas in self.entry_schemas.items()
+            if schemas not in (b"", own) and node_id in membership.peers
+        }
 
     def record_answer(self, node_id: int) -> None:
         """Record that a member has answered a probe."""

@@ -65,6 +65,9 @@ class Handshake:
             the receiver sets it.
         to_name: the machine name that the receiver's certificate must have. It is not sent.
         program_version: the `program_version` of the caller's state machine.
+        entry_schemas: describes the entries that the caller can read; empty if it does not know.
+            It is too large for gRPC's metadata, so it is the first batch of a stream of messages.
+            None in all other calls.
     """
 
     cluster_id: str
@@ -79,6 +82,7 @@ class Handshake:
     from_name: str = ""
     to_name: str = ""
     program_version: bytes = b""
+    entry_schemas: bytes | None = field(default=None, repr=False)
 
 
 def check_cluster_uid(theirs: str, ours: str, cluster_id: str) -> None:

@@ -4,6 +4,7 @@
     framing.py      batches of messages and chunks of snapshots, with checksums
     records.py      the other data that nodes store and send
     entry_json.py   the default encoding of a log entry that is a dataclass
+    entry_schema.py describes such a class, for the members with another release
     report.py       `Metrics` and `NodeReport`
     problem.py      `Problem`
     probe.py        the health probe between members

@@ -1,107 +1,211 @@
-"""The default encoding of a log entry that is a dataclass: `{"Class": {"field": value}}`.
+"""The default encoding of a log entry that is a dataclass.
+
+    {"Set":{"key":"a","ttl":0},"$defaults":["ttl"]}
+
+msgspec alone would let two releases read different entries from these bytes. It ignores an unknown
+field, and calls `default_factory` for a missing one. So an entry has all its fields, and names
+those that have their default. Example: release 2 adds `ttl: int = 0`. Release 1 can read the entry
+above, but not with a `ttl` of 5. Release 2 reads an entry of release 1 with a `ttl` of 0.
 
 Invariants:
 
 - An entry is encoded only if its data gives the same values again. Otherwise the type hint `Any`
   would silently turn bytes or a date into a text.
-- Data is valid only if encoding its entry gives the same JSON value. Otherwise two members could
-  read different entries: msgspec ignores an unknown field, and calls `default_factory` for a
-  missing one. A field is omitted if its value and its default are None, so a release can add it.
+- A reader ignores an unknown field only if `$defaults` names it. It takes a missing field only from
+  a constant default. Each other field of its entry has the value that the data has.
+- The writer and the leader add the missing fields. So a changed default does not change an entry
+  whose writer or leader had that field.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
-from functools import cache
+from functools import cache, lru_cache
 from itertools import starmap
-from typing import Any, Final, TypeVar
+from types import UnionType
+from typing import Any, Final, get_args
 
 import msgspec
 
 from raftify.errors import ConfigError
-
-T = TypeVar("T")
+from raftify.wire.entry_schema import Schema, SchemaCheck, schema_of
 
 #: The limit for nested values. Python's own limit depends on the caller, so an entry could pass on
-#: the leader, and then fail in `apply`.
+#: the leader, and then fail on another member.
 _MAX_DEPTH: Final = 64
+_DEFAULTS: Final = "$defaults"
+#: The arguments of `bytes.translate` that keep only quotes and brackets, all of one kind.
+_TO_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
+_OTHER_BYTES: Final = bytes({*range(256)} - {*b'"[]{}'})
 
-_split = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder().decode
+_decode_parts = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_names = msgspec.json.Decoder(list[str]).decode
 
 
 def encode_entry(entry: object) -> bytes:
     """See `AbstractLogEntry.encode`."""
     kind: type = type(entry)
-    if not is_dataclass(entry):
+    if not is_dataclass(kind):
         raise ConfigError(
             f"{kind.__name__} needs `@dataclass`, or the methods `encode` and `decode`"
         )
     try:
-        values = msgspec.json.encode(_plain(entry))
+        values = _encode(entry)
+        _check_depth(values)
         copy = _decoder_of(kind).decode(values)
-    except (TypeError, ValueError, msgspec.DecodeError) as error:
+        data = _with_all_fields(kind, values, [])
+    except (TypeError, ValueError, NameError, RecursionError, msgspec.DecodeError) as error:
         raise ConfigError(f"cannot encode this {kind.__name__}: {error}") from error
-    for field in fields(entry):
-        if not _is_same(getattr(entry, field.name), getattr(copy, field.name)):
-            raise ConfigError(
-                f"`{field.name}` of this {kind.__name__} would have another value after `decode`: "
-                "give it an exact type hint, and do not change it in `__post_init__`"
-            )
-    return msgspec.json.encode({kind.__name__: msgspec.Raw(values)})
-
-
-def decode_entry(base: type[T], data: bytes) -> T:
-    """Return the entry in `data`, whose class is `base` or a subclass. Raises ValueError."""
-    name = base.__name__
-    try:
-        parts = _split(data)
-        if len(parts) != 1:
-            raise ValueError('expected JSON of the form {"Class": {"field": value}}')
-        name, values = parts.popitem()
-        entry: T = _find_decoder(base, name).decode(values)  # type: ignore[arg-type]  # hashable
-    except msgspec.DecodeError as error:
-        raise ValueError(f"the data is no {name}: {error}") from error
-    again = msgspec.json.encode(_plain(entry))
-    if again != bytes(values):
-        given, written = msgspec.json.decode(values), msgspec.json.decode(again)
-        for key in given | written:
-            if key not in given or key not in written or given[key] != written[key]:
-                raise ValueError(
-                    f"the data has other fields or values than {name} would write: see {key!r:.60}"
+    if copy != entry:
+        for field in fields(kind):
+            if not is_same(getattr(entry, field.name), getattr(copy, field.name)):
+                raise ConfigError(
+                    f"`{field.name}` of this {kind.__name__} would have another value after "
+                    "`decode`: give it an exact type hint, and do not change it in `__post_init__`"
                 )
+    return data
+
+
+def decode_entry(base: type | UnionType, data: bytes) -> Any:
+    """Return the entry in `data`, whose class is in `_classes_of(base)`. Raises ValueError."""
+    try:
+        name, values, defaults = _split(data)
+        entry = _find_decoder(base, name).decode(values)
+        # Usually this release has written the data, and the comparison needs no Python code.
+        if (again := _encode(entry)) != values:
+            _check_same_values(type(entry), values, again, _decode_names(defaults))
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise ValueError(f"the data is no valid entry: {error}") from error
     return entry
 
 
-def _plain(value: Any, depth: int = 0) -> object:
-    """Replace dataclasses by dicts. msgspec can omit a field that has its value from the class."""
-    if isinstance(value, str | int):
-        return value
-    if depth > _MAX_DEPTH:
+class EntryAdmission:
+    """The leader's check of proposals for the classes of `base` that exist at its creation.
+
+    Raises:
+        ConfigError: a class has an invalid type hint, or two classes have one name.
+    """
+
+    def __init__(self, base: type | UnionType) -> None:
+        self._base = base
+        self.classes = {kind.__name__: kind for kind in _classes_of(base)}
+        schemas = {}
+        for name, kind in sorted(self.classes.items()):
+            try:
+                _find_decoder(base, name)
+                schemas[name] = schema_of(kind)
+            except (TypeError, ValueError, NameError) as error:
+                raise ConfigError(f"the entry class {name} is invalid: {error}") from error
+        #: The schemas of all classes, as this member sends them to the others.
+        self.schemas = _encode(schemas)
+
+    def admit(self, data: bytes, others: Mapping[str, bytes]) -> bytes:
+        """Return a proposal with all its fields. Raise ValueError if a member could not read it.
+
+        Args:
+            others: the `schemas` that differ from this member's, by the label of their member.
+        """
+        _check_depth(data)
+        kind: type = type(decode_entry(self._base, data))
+        name = kind.__name__
+        if name not in self.classes:
+            raise ValueError(f"{name} was defined after the start of the node: import it earlier")
+        if _has_defaults(kind):
+            _, values, defaults = _split(data)
+            data = _with_all_fields(kind, values, _decode_names(defaults))
+        for label, schemas in others.items():
+            try:
+                _check_for_member(_decode_schemas(schemas).get(name), kind, data)
+            except ValueError as error:
+                raise ValueError(
+                    f"{label} runs a release that cannot read it: {error}. Complete the rollout, "
+                    "or remove that member"
+                ) from None
+        return data
+
+
+def _check_for_member(schema: Schema | None, kind: type, data: bytes) -> None:
+    """Raise ValueError unless a member with `schema` for the class `kind` can read `data`."""
+    if schema is None:
+        raise ValueError(f"it has no class {kind.__name__}")
+    if schema != schema_of(kind):
+        name, values, defaults = _split(data)
+        SchemaCheck(schema, _decode_names(defaults), checks_scalars=True).run(name, _decode(values))
+
+
+def _split(data: bytes) -> tuple[str, bytes, bytes]:
+    """Return the name of the class, the JSON of its fields, and the JSON of `$defaults`."""
+    parts = _decode_parts(data)
+    defaults = parts.pop(_DEFAULTS, b"[]")
+    if len(parts) != 1:
+        raise ValueError('expected JSON of the form {"Class": {"field": value}}')
+    name, values = parts.popitem()
+    return name, bytes(values), bytes(defaults)
+
+
+def _with_all_fields(kind: type, values: bytes, ignorable: list[str]) -> bytes:
+    """Return the entry whose fields are `values`, with the missing ones and with `$defaults`.
+
+    A field can also be missing in the JSON of this release: msgspec does not write a value that an
+    instance takes from its class.
+
+    Args:
+        ignorable: `$defaults` of the writer, which can have another release.
+    """
+    name = kind.__name__
+    parts: dict[str, object] = {name: msgspec.Raw(values)}
+    if _has_defaults(kind):
+        given = _decode(values)
+        check = SchemaCheck(schema_of(kind), ignorable)
+        check.run(name, given)
+        if check.has_added:
+            parts[name] = given
+        own = [field for field, has_default in check.has_default.items() if has_default]
+        if defaults := [*dict.fromkeys(ignorable + own)]:
+            parts[_DEFAULTS] = defaults
+    return _encode(parts)
+
+
+def _check_same_values(kind: type, given: bytes, written: bytes, ignorable: list[str]) -> None:
+    """Raise ValueError if the JSON that `kind` has written has other values than the given one."""
+    normalized = []
+    for values in map(_decode, (given, written)):
+        check = SchemaCheck(schema_of(kind), ignorable)
+        check.run(kind.__name__, values)
+        for holder, name in check.ignored:
+            del holder[name]
+        normalized.append(values)
+    before, after = normalized
+    for name, value in before.items():
+        if value != after.get(name):
+            raise ValueError(f"`{kind.__name__}.{name}` would have another value than in the data")
+
+
+def _check_depth(data: bytes) -> None:
+    """Raise ValueError if JSON is nested too deeply. Only the methods of `bytes` read it."""
+    if len(data) <= 2 * _MAX_DEPTH or data.count(b"[") + data.count(b"{") <= _MAX_DEPTH:
+        return
+    unescaped = data.replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = unescaped.translate(_TO_BRACKETS, _OTHER_BYTES).replace(b'""', b"")
+    brackets = b"".join(marks.split(b'"')[::2])  # without those in strings
+    for _ in range(_MAX_DEPTH):
+        brackets = brackets.replace(b"[]", b"")  # removes the innermost level
+    if brackets:
         raise ValueError(f"its values are nested more than {_MAX_DEPTH} times")
-    if is_dataclass(value):
-        return {
-            field.name: _plain(item, depth + 1)
-            for field in fields(value)
-            if (item := getattr(value, field.name)) is not None or field.default is not None
-        }
-    if isinstance(value, dict):
-        return {key: _plain(item, depth + 1) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_plain(item, depth + 1) for item in value]
-    if isinstance(value, set | frozenset):  # its order differs between processes
-        return sorted((_plain(item, depth + 1) for item in value), key=msgspec.json.encode)
-    return value
 
 
-def _is_same(one: Any, other: Any) -> bool:
+def is_same(one: Any, other: Any) -> bool:
     """Like `==`, but a dataclass needs no `__eq__`, and a tuple can become a list, as in JSON."""
     if is_dataclass(one):
         pairs = ((getattr(one, field.name), getattr(other, field.name)) for field in fields(one))
-        return type(one) is type(other) and all(starmap(_is_same, pairs))
+        return type(one) is type(other) and all(starmap(is_same, pairs))
     if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(_is_same(one[key], other[key]) for key in one)
+        return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(_is_same, one, other))
+        return len(one) == len(other) and all(map(is_same, one, other))
     return bool(one == other)
 
 
@@ -111,19 +215,33 @@ def _decoder_of(kind: type) -> msgspec.json.Decoder[Any]:
 
 
 @cache
-def _find_decoder(base: type, name: str) -> msgspec.json.Decoder[Any]:
-    """Return the decoder for the dataclass `name`, which is `base` or one of its subclasses."""
-    kinds = [base]
+def _has_defaults(kind: type) -> bool:
+    """Return True if the class, or a class in it, has a field with a constant default."""
+    described = (field for record in schema_of(kind) for field in record.fields.values())
+    return any(field.default is not msgspec.UNSET for field in described)
+
+
+@lru_cache(16)
+def _decode_schemas(schemas: bytes) -> dict[str, Schema]:
+    return msgspec.json.decode(schemas, type=dict[str, Schema])
+
+
+def _classes_of(base: type | UnionType) -> list[type]:
+    """Return the dataclasses among a class or the classes of a union, and their subclasses."""
+    kinds: list[Any] = [*get_args(base)] or [base]
     for kind in kinds:
         kinds += kind.__subclasses__()
     # `slots=True` creates a class twice. The later one counts.
-    found = {
-        f"{kind.__module__}.{kind.__qualname__}": kind
-        for kind in kinds
-        if kind.__name__ == name and is_dataclass(kind)
-    }
+    found = {(kind.__module__, kind.__qualname__): kind for kind in kinds}
+    return list(filter(is_dataclass, found.values()))
+
+
+@cache
+def _find_decoder(base: type | UnionType, name: str) -> msgspec.json.Decoder[Any]:
+    """Return the decoder for the dataclass `name` among `_classes_of(base)`."""
+    found = [kind for kind in _classes_of(base) if kind.__name__ == name]
     if not found:
-        raise ValueError(f"no imported dataclass of {base.__name__} has the name {name!r:.60}")
+        raise ValueError(f"this release has no entry class with the name {name!r:.60}")
     if len(found) > 1:
-        raise ValueError(f"{' and '.join(found)} have the same name: rename one of them")
-    return _decoder_of(found.popitem()[1])
+        raise ValueError(f"{found[0]} and {found[1]} have the same name: rename one of them")
+    return _decoder_of(found[0])

@@ -51,6 +51,8 @@ _SHORT_OVERHEAD, _MEDIUM_OVERHEAD, _LONG_OVERHEAD = 2, 3, 6
 _CRC_TAG: Final = bytes([pb.MessageBatch.CRC32_FIELD_NUMBER << 3 | 5])
 _CRC_BYTES: Final = 4
 _TRAILER_BYTES: Final = len(_CRC_TAG) + _CRC_BYTES
+#: The tag of MessageBatch.entry_schemas. A batch with this field starts with it.
+_SCHEMAS_TAG: Final = bytes([pb.MessageBatch.ENTRY_SCHEMAS_FIELD_NUMBER << 3 | 2])
 
 #: Maximum number of messages in a batch. Senders stay far below, because `message_size` counts at
 #: least 128 bytes per message.
@@ -108,6 +110,22 @@ def pack_batch(messages: Sequence[Message], receipt: int = 0) -> bytes:
     batch = pb.MessageBatch(receipt=receipt)
     for message in messages:
         codec.add_message(batch, message)
+    return _with_checksum(batch)
+
+
+def pack_schemas(schemas: bytes) -> bytes:
+    """Encode the first batch of a stream, which has only `Handshake.entry_schemas`."""
+    return _with_checksum(pb.MessageBatch(entry_schemas=schemas))
+
+
+def schemas_in(packed: bytes) -> bytes | None:
+    """Return the schemas in a batch that `unpack_batch` has accepted, or None if it has none."""
+    if not packed.startswith(_SCHEMAS_TAG):
+        return None
+    return codec.parse(pb.MessageBatch, packed).entry_schemas
+
+
+def _with_checksum(batch: pb.MessageBatch) -> bytes:
     body = batch.SerializeToString()
     # Append the checksum manually. Setting the field would require to encode the batch again.
     return b"".join((body, _CRC_TAG, zlib.crc32(body).to_bytes(_CRC_BYTES, "little")))

@@ -36,6 +36,8 @@ class ProblemKind(StrEnum):
     STATE_MACHINE = "state machine"
     #: The method or callback `Problem.name` has recently failed or was slow. The node still works.
     METHOD = "method"
+    #: The leader knows members with other entry classes than its own.
+    MIXED_RELEASES = "mixed releases"
     DISK = "disk"
     STORAGE_QUOTA = "storage quota"
     #: Most links of one member are slow or lose messages.

@@ -29,6 +29,7 @@ Invariants:
 - A failing entry is not skipped: if the runner raises, `run` raises and the node stops. But if the
   cause is a damaged file of a `PersistentStateMachine`, the batch is repeated after a rebuild.
   RejectEntry is no failure; the runner returns it as the result of its entry.
+- An entry that cannot be decoded is not skipped either. The applier waits for a snapshot then.
 - No batch begins while a received snapshot with a higher index waits to be restored.
 """
 
@@ -157,8 +158,9 @@ class Applier:
 
     @property
     def is_behind(self) -> bool:
-        """True if entries wait to be applied."""
-        return self.applied < self._target and not self.expects_snapshot
+        """True if entries wait, and can be applied."""
+        is_waiting = self.expects_snapshot or self._condition.pause
+        return self.applied < self._target and not is_waiting
 
     def advance_to(self, index: int) -> None:
         """Allow entries up to `index` to be applied. They are committed, and durable here."""
@@ -308,6 +310,8 @@ class Applier:
         except StateMachineError as error:
             if self._condition.damage and isinstance(error.__cause__, StorageCorrupted):
                 return  # `run` rebuilds the state up to `applied`, and then repeats this batch
+            if error.operation == "batch":
+                raise
             raise StateMachineError(
                 f"{error}. This entry of term {entries[error.index - low].term} is committed and "
                 "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "
@@ -315,6 +319,11 @@ class Applier:
                 "start the stopped nodes with their existing data",
                 index=error.index,
             ) from error.__cause__
+        if self._condition.pause:
+            index = low + len(results)
+            self._logger.error("cannot decode entry %d: %r", index, self._condition.pause_cause)
+            if not results:
+                return
         if start is not None:
             self._latencies.apply.observe_since(start)
         if len(results) < len(entries):  # the runner ends a slow or large batch early

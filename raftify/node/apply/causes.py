@@ -29,6 +29,8 @@ def find_delay(state: NodeState, runner: StateMachineRunner, applier: Applier) -
     """Return the cause and the next step, beginning with a verb. Return "" without a cause."""
     if runner.condition.lack_of_space:
         return "cannot store further changes, because its disk is full. Free some space there"
+    if runner.condition.pause:
+        return runner.condition.pause
     if state.running is RunningState.STARTING:
         return _LOADING
     if not runner.condition.may_read:

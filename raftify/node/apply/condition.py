@@ -19,12 +19,14 @@ other change raises InvariantViolation.
     any verdict           -> DIFFERS_FROM_MAJORITY   `differ_from_majority`
     any verdict           -> TRUSTED                 `replace_by_leader_snapshot`
 
-Queries wait while the verdict is not TRUSTED. Three other facts are recorded beside the verdict:
+Queries wait while the verdict is not TRUSTED. Four other facts are recorded beside the verdict:
 
 - Damage makes the queries of the state machine fail, unless the verdict keeps them waiting. The
   queries of an `Extension` wait for the rebuild. A persistent state that differs from the
   majority also counts as damaged.
 - A lack of disk space, or `can_lead` of the state machine, makes only `may_lead` False.
+- During a *pause*, the next entry cannot be decoded. The state is correct, but cannot change, so
+  only `may_lead` is False. A restore ends the pause.
 - An interrupted `apply` or `restore` makes `check_intact` raise, and `may_checkpoint` False.
 
 Example: node 2 begins a snapshot at index 7. While the file is being written, node 2 learns that
@@ -76,8 +78,9 @@ class StateVerdict(Enum):
 class StateCondition:
     """The condition of one node's state, with its transitions and questions. It does no I/O.
 
-    The event loop makes all transitions, except the two for disk space. Any thread can read the
-    properties. A transition that the current verdict does not allow raises InvariantViolation.
+    The event loop makes all transitions, except `begin_pause` and the two for disk space. Any
+    thread can read the properties. A transition that the current verdict does not allow raises
+    InvariantViolation.
     """
 
     def __init__(self, persistent: PersistentStateMachine | None) -> None:
@@ -92,6 +95,10 @@ class StateCondition:
         self.confirmed_term = 0
         #: The `position` that was loaded last, until a comparison has confirmed the state.
         self._loaded_position: bytes | None = None
+        #: Describes the pause, beginning with a verb. Empty without one.
+        self.pause = ""
+        #: The exception of `decode`. Its text can quote the entry, so only the log shows it.
+        self.pause_cause: BaseException | None = None
         #: How often a position was loaded. A comparison that spans a load has no result.
         self.loads = 0
         #: `apply` or `restore` has begun and not finished, so the state matches no log index.
@@ -130,7 +137,7 @@ class StateCondition:
     def may_lead(self) -> bool:
         """True if the state is correct and can change, so that this node could serve as leader."""
         can_lead = self._persistent is None or self._persistent.can_lead
-        return self._verdict is StateVerdict.TRUSTED and can_lead
+        return self._verdict is StateVerdict.TRUSTED and can_lead and not self.pause
 
     @property
     def verdict(self) -> StateVerdict:
@@ -287,9 +294,18 @@ class StateCondition:
     def end_apply(self) -> None:
         self._is_incomplete = False
 
+    def begin_pause(self, index: int, error: BaseException) -> None:
+        """Record that `entry_type` has raised `error` for the next entry, which has `index`."""
+        self.pause_cause = error
+        self.pause = (
+            f"cannot decode entry {index}, and applies no further entry. It still stores the log "
+            "and votes. Its log has the cause. Start it with a release that can read this entry"
+        )
+
     def begin_restore(self) -> None:
         """Record that the state is being replaced. It is incomplete until `end_restore`."""
         self._is_incomplete = True
+        self.pause = ""
         if self.is_wrong or self.damage:
             self._was_repaired = True
 

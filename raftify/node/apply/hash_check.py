@@ -486,7 +486,8 @@ class HashCheck:
         own = b""
         if agreed.index >= self._state.applied:
             await self._applier.replay(agreed.index)
-            own = await self.compute(agreed.index)
+            if not self._condition.pause:  # otherwise the state has not reached that index
+                own = await self.compute(agreed.index)
         return own != agreed.digest if own else self._condition.has_diverged_file
 
     def is_accepted(self, index: int) -> bool:

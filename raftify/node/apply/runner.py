@@ -14,6 +14,9 @@ The runner also adds the parts that the user's code does not see:
 
 - It passes the entries of sessions through the `SessionTable`, so that a repeated request gets its
   stored result and is not applied again. If the table was ever used, a snapshot begins with it.
+- With `entry_type`, it decodes each entry, and encodes its result. If an entry cannot be decoded,
+  the runner applies the earlier ones, and records a *pause* in `StateCondition`.
+- It surrounds each run of `apply` calls with the state machine's `batch`.
 - It omits the entries that a state machine with `applied_index` has stored already.
 - It repeats `apply`, `reset` and `read_snapshot` of a `PersistentStateMachine` while they raise
   StorageFull, until the node stops. It repeats no other call.
@@ -42,12 +45,19 @@ import asyncio
 import inspect
 import io
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
-from typing import BinaryIO, Final, ParamSpec, TypeVar
+from typing import Any, BinaryIO, Final, ParamSpec, TypeVar
 
 from raftify.callers import SESSION_PREFIX
 from raftify.concurrency.threads import Executors
@@ -69,13 +79,14 @@ from raftify.node.apply.call_lock import CallLock
 from raftify.node.apply.condition import StateCondition
 from raftify.node.call_records import FAILURES, CallRecords, raise_if_cancelled, refuse_generator
 from raftify.node.state import StateMachineCall
-from raftify.sessions import Rejection, SessionTable, file_header, split_snapshot
+from raftify.sessions import Rejection, SessionTable, data_for_apply, file_header, split_snapshot
 from raftify.state_machine import (
     AbstractStateMachine,
     BinaryWriter,
     StreamingStateMachine,
     has_default_encode,
 )
+from raftify.typed import entry_decoder, query_in_bytes, result_codec, wrong_result
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -98,6 +109,8 @@ _SPACE_RETRY_SECONDS: Final = 0.2
 #: The reads with which `HashCheck` checks the state. All other reads wait for the result of
 #: that check, the `StateVerdict`. These reads must not, because they produce the result.
 _DIGEST_OPERATIONS: Final = ("digest", "start_digest")
+#: Stands for an entry that `entry_type` cannot decode.
+_UNREADABLE: Final = object()
 
 
 class _NoSpace(Exception):
@@ -136,6 +149,10 @@ class StateMachineRunner:
         #: The call that holds the lock, or the previous call while the lock is free.
         self._call = StateMachineCall(state_machine, self.records)
         self._apply_is_async = inspect.iscoroutinefunction(state_machine.apply)
+        self._has_batch = type(state_machine).batch is not AbstractStateMachine.batch
+        kind = state_machine.entry_type
+        self._decode = None if kind is None else entry_decoder(kind)
+        self._query = query_in_bytes(state_machine)
         #: While an entry waits for space: the results of the earlier entries of its batch, and its
         #: data. The sessions have processed its header already, and must not do that twice.
         self._interrupted: tuple[list[bytes], bytes] | None = None
@@ -148,7 +165,8 @@ class StateMachineRunner:
         """Apply consecutive entries; return their results.
 
         The call can apply only the first entries, for example if they take long or have large
-        results. The list is shorter then, and the caller passes the other entries again.
+        results. The list is shorter then, and the caller passes the other entries again. After
+        the start of a pause, the list can be empty.
 
         Args:
             payloads: the data of the entries from `first_index` on. None stands for an entry that
@@ -166,10 +184,12 @@ class StateMachineRunner:
             if first_index <= self.stored_index:
                 results = self._omit(first_index, payloads[: self.stored_index + 1 - first_index])
             elif self._apply_is_async:
+                apply = self._batch_on_loop if self._has_batch else self._apply_on_loop
                 with self._call:
-                    results = await self._apply_on_loop(first_index, payloads)
+                    results = await apply(first_index, payloads)
             else:
-                results = await self._run_until_space(self._apply_plain, first_index, payloads)
+                plain = self._batch_plain if self._has_batch else self._apply_plain
+                results = await self._run_until_space(plain, first_index, payloads)
             self.condition.end_apply()
             return results
 
@@ -265,6 +285,44 @@ class StateMachineRunner:
         call = partial(self._call.run, function, *args, **kwargs)
         return self._worker.run(_call_for_future, call)
 
+    async def _batch_on_loop(
+        self, first_index: int, payloads: Sequence[bytes | None]
+    ) -> list[bytes]:
+        with self._guard_batch(first_index) as errors:
+            async with AsyncExitStack() as stack:
+                block = self.state_machine.batch()
+                if isinstance(block, AbstractAsyncContextManager):
+                    await stack.enter_async_context(block)
+                else:
+                    stack.enter_context(block)
+                with _recording(errors):
+                    results = await self._apply_on_loop(first_index, payloads)
+        return results
+
+    def _batch_plain(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        batch: Any = self.state_machine.batch
+        with self._guard_batch(first_index) as errors, batch(), _recording(errors):
+            return self._apply_plain(first_index, payloads)
+
+    @contextmanager
+    def _guard_batch(self, first_index: int) -> Iterator[list[BaseException]]:
+        """Convert an exception of `batch`. Yield a list for an exception from inside its block.
+
+        That exception is raised also if `batch` has suppressed or replaced it.
+        """
+        # `batch` can store this index, although no entry of its block reaches `apply`.
+        self.state_machine.entry_index = first_index - 1
+        errors: list[BaseException] = []
+        try:
+            yield errors
+        except FAILURES as error:
+            if not errors:
+                if self._apply_is_async:
+                    raise_if_cancelled(error)
+                raise self._failure("batch", first_index, error) from error
+        if errors:
+            raise errors[0]
+
     async def _apply_on_loop(
         self, first_index: int, payloads: Sequence[bytes | None]
     ) -> list[bytes]:
@@ -280,13 +338,20 @@ class StateMachineRunner:
             if payload is None:
                 results.append(b"")
                 continue
+            entry = None
+            # A pause must begin before the sessions or `entry_index` change.
+            if self._decode and (entry := self._entry_in(payload, index)) is _UNREADABLE:
+                break
             machine.entry_index = index
             data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
             if data is None:
                 results.append(sessions.result)
                 continue
             try:
-                result = await apply(data)  # type: ignore[misc]  # `_apply_is_async` is set
+                if entry is None:
+                    result = await apply(data)
+                else:
+                    result = self._encode_result(entry, await apply(entry))
             except RejectEntry as error:
                 result = Rejection.of(error)
             except FAILURES as error:
@@ -320,6 +385,10 @@ class StateMachineRunner:
             if payload is None:
                 results.append(b"")
                 continue
+            entry = None
+            # A pause must begin before the sessions or `entry_index` change.
+            if self._decode and (entry := self._entry_in(payload, index)) is _UNREADABLE:
+                break
             machine.entry_index = index
             data = begun
             begun = None
@@ -329,7 +398,7 @@ class StateMachineRunner:
                 results.append(sessions.result)
                 continue
             try:
-                result = apply(data)
+                result = apply(data) if entry is None else self._encode_result(entry, apply(entry))
             except _NoSpace:
                 self._interrupted = results, data
                 raise
@@ -343,6 +412,26 @@ class StateMachineRunner:
             if clock() > end or (size := size + len(results[-1])) > _RESULT_BYTES:
                 break
         return results
+
+    def _entry_in(self, payload: bytes, index: int) -> object:
+        """Return the decoded entry, None if `apply` receives nothing, or `_UNREADABLE`."""
+        assert self._decode is not None
+        data = data_for_apply(payload)
+        try:
+            return None if data is None else self._decode(data)
+        except FAILURES as error:
+            self.condition.begin_pause(index, error)
+            return _UNREADABLE
+
+    def _encode_result(self, entry: object, value: object) -> bytes:
+        """Return the bytes of a typed result. The entry has its effect, so the node continues."""
+        try:
+            return result_codec(entry).encode(value)
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            _call_to_end(lambda: value)  # a coroutine or a generator has not applied the entry
+            name = type(entry).__name__
+            self.records.record_fault("apply", f"has returned a wrong type of result for {name}")
+            return Rejection.of(wrong_result(entry, error))
 
     def _checked(self, result: object, index: int) -> bytes:
         """Convert a result of `apply` whose type is not exactly `bytes`, or raise."""
@@ -530,7 +619,7 @@ class StateMachineRunner:
 
     async def query(self, data: bytes) -> bytes:
         """Return the state machine's response to a query, or raise QueryFailed."""
-        return await self._read("query", self.state_machine.query, data)
+        return await self._read("query", self._query, data)
 
     async def read(self, function: Callable[[], object]) -> object:
         """Call `function` between two entries, on the thread of `apply`; see `Raft.read`."""
@@ -562,7 +651,7 @@ class StateMachineRunner:
         """
 
         def run(queries: Sequence[bytes]) -> None:
-            clock, query = self._worker.clock, self.state_machine.query
+            clock, query = self._worker.clock, self._query
             end = clock() + _QUERY_SECONDS
             for data in queries:
                 self._call.query = data
@@ -711,6 +800,16 @@ class StateMachineRunner:
             future.exception()  # if the caller was cancelled, asyncio would log the exception
 
 
+@contextmanager
+def _recording(errors: list[BaseException]) -> Iterator[None]:
+    """Add an exception of the block to `errors`, and pass it on."""
+    try:
+        yield
+    except BaseException as error:
+        errors.append(error)
+        raise
+
+
 def _call_for_future(call: Callable[[], T]) -> T:
     """Return the result of `call`, on a thread whose future receives it."""
     try:
@@ -727,8 +826,8 @@ def _call_to_end(function: Callable[..., object], *args: object) -> object:
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError(
-            "it returned a coroutine, which its thread cannot run. Write a plain `def`. If "
-            "`restore` is an `async def`, its decorators need one, too"
+            "it returned a coroutine, which the node does not run. Write a plain `def`. If "
+            "`apply` or `restore` is an `async def`, its decorators need one, too"
         )
     return result
 

@@ -35,7 +35,8 @@ Invariants:
 - Proposals are appended in the order of the queue. One that is cancelled there is dropped.
 - The program can restrict a proposal to one term. In another term it fails with NotLeader.
 - If the state machine has a `proposal_refusal`, only entries of its `Extension` are appended.
-- If it has an `entry_type`, only proposals that this class can decode are appended.
+- If it has an `entry_type`, only proposals that each member can decode are appended. A member does
+  not count if this node has not heard it since its start, or if the member has paused already.
 - Deadlines are checked at each tick, without a timer for each request. An entry whose deadline has
   passed can still take effect.
 """
@@ -61,6 +62,7 @@ from raftify.errors import (
     NotLeader,
     Overloaded,
     ProposalDropped,
+    ProposalTooLarge,
     QuotaExceeded,
     RaftifyError,
     Rejected,
@@ -81,12 +83,14 @@ from raftify.sessions import (
     Rejection,
     data_for_apply,
 )
-from raftify.state_machine import AbstractLogEntry
+from raftify.typed import EntryClasses
 
 T = TypeVar("T")
 
 #: Maximum number of proposals in one iteration of ReadyLoop, so that heartbeats are not delayed.
 _MAX_PROPOSALS_PER_ITERATION: Final = 4096
+#: Seconds after which the check of `entry_type` leaves the other proposals to the next iteration.
+_ADMISSION_SECONDS: Final = 0.02
 #: A batch of more bytes must leave a sixteenth of `max_uncommitted_size` free. So a flood of large
 #: proposals does not keep small ones out.
 _SMALL_BYTES: Final = 4096
@@ -122,6 +126,8 @@ class RequestQueue:
         self._raw = raw
         self._state = context.state
         self._queue = context.queue
+        self._activity = context.activity
+        self._max_proposal_bytes = context.config.max_proposal_bytes
         self._quota = quota
         self._clock = clock
         self._broadcaster = broadcaster
@@ -223,6 +229,8 @@ class RequestQueue:
             self._fail_queued(self._not_leader)
         elif self.is_stopping:
             return
+        elif pause := self._state.pause:
+            self._fail_queued(partial(ProposalDropped, f"{self._state.label} {pause}"))
         elif (room := self._free_places()) > 0:
             self._propose_first(min(room, _MAX_PROPOSALS_PER_ITERATION))
         else:
@@ -250,6 +258,8 @@ class RequestQueue:
     def _propose_first(self, count: int) -> None:
         """Remove the first `count` proposals from the queue, and append or fail them."""
         queued = self._queue.proposals
+        if self._state.entry_classes is not None:
+            count = self._admit_first(count, self._state.entry_classes)
         batch = queued[:count]
         del queued[:count]
         if queued:
@@ -258,14 +268,42 @@ class RequestQueue:
             for data, future, _, term in batch:
                 if not (term and data.startswith((LEADER_HEADER, RESERVE_HEADER))):
                     _fail(future, RejectEntry(refusal))
-        if self._state.entry_type is not None:
-            _refuse_undecodable(self._state.entry_type, batch)
         pending = []
         for proposal in batch:
             _, future, _, term = proposal
             if not future.done() and (not term or self._check_term(future, term)):
                 pending.append(proposal)
         self._propose(pending)
+
+    def _admit_first(self, count: int, classes: EntryClasses) -> int:
+        """Check up to `count` queued proposals, and add their missing fields. Return their number.
+
+        A proposal that a member cannot decode fails. The error is not RejectEntry, which a
+        `Session` takes as the result of all its attempts. The leader of another release can have
+        appended an earlier attempt.
+        """
+        queued = self._queue.proposals
+        others = self._activity.other_schemas()
+        clock = asyncio.get_running_loop().time
+        end = clock() + _ADMISSION_SECONDS
+        for position, (entry, future, deadline, term) in enumerate(queued[:count]):
+            if clock() > end and position:
+                return position
+            if (data := data_for_apply(entry)) is None:
+                continue
+            try:
+                complete = classes.admit(data, others)
+            except FAILURES as error:
+                cause = error if type(error) is ValueError else repr(error)
+                _fail(future, UnsupportedCommand(short_line(f"the entry is refused: {cause}")))
+                continue
+            if complete != data:
+                whole = entry[: len(entry) - len(data)] + complete
+                queued[position] = whole, future, deadline, term
+                if len(whole) > self._max_proposal_bytes:
+                    problem = "with its missing fields, the entry exceeds Config.max_proposal_bytes"
+                    _fail(future, ProposalTooLarge(problem))
+        return count
 
     def _check_term(self, future: asyncio.Future[bytes], wanted: int) -> bool:
         """Return True if the current term is `wanted`. Otherwise fail `future` with NotLeader."""
@@ -507,21 +545,6 @@ class ReadWaiters:
                 self._rounds[token] = pending
             else:
                 del self._rounds[token]
-
-
-def _refuse_undecodable(kind: type[AbstractLogEntry], batch: list[Proposal]) -> None:
-    """Fail the proposals that `kind` cannot decode.
-
-    The error is not RejectEntry, which a `Session` takes as the result of all its attempts. The
-    leader of another release can have appended an earlier attempt.
-    """
-    for entry, future, _, _ in batch:
-        try:
-            if (data := data_for_apply(entry)) is not None:
-                kind.decode(data)
-        except FAILURES as error:
-            text = f"the leader cannot decode the proposal: {type(error).__name__}: {error}"
-            _fail(future, UnsupportedCommand(short_line(text)))
 
 
 def _fail(future: asyncio.Future[bytes] | asyncio.Future[int], error: RaftifyError) -> None:

@@ -42,6 +42,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -104,7 +105,7 @@ from raftify.transport.protocol.rpcs import (
     with_margin,
 )
 from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import Reassembler, unpack_batch
+from raftify.wire.framing import Reassembler, schemas_in, unpack_batch
 from raftify.wire.raft_service_pb2_grpc import RaftServiceServicer
 from raftify.wire.records import BackupChunk
 
@@ -294,6 +295,8 @@ class RaftServicer(RaftServiceServicer):
             else:
                 messages, receipt = await self._unpack_large(batch, handshake)
             check_messages(messages, handshake, to_id=self._own_id())
+            if not messages and (schemas := schemas_in(batch)) is not None:
+                handshake = replace(handshake, entry_schemas=schemas)
             # The peer may have been removed since the last batch.
             self._service.check_handshake(handshake)
             batches += bool(messages)

@@ -79,7 +79,7 @@ from raftify.transport.protocol.handshake import (
     peer_metadata,
 )
 from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import message_size, pack_batch, split
+from raftify.wire.framing import message_size, pack_batch, pack_schemas, split
 
 #: A `SendQueue` holds at most `max_bytes // _BYTES_PER_MESSAGE` messages, however small they are.
 #: That is 4,096 messages with the default of `Config.max_send_queue_bytes`.
@@ -342,6 +342,9 @@ class PeerStream:
         # The peer hears nothing until a batch is complete. So a slow link needs smaller ones.
         wanted = max(2 * self._config.raft_config.max_size_per_msg, _MIN_BATCH_BYTES)
         batch_bytes = min(wanted, _BATCH_BYTES, message_bytes)
+        if (schemas := self._handshake.entry_schemas) is not None:
+            for part in split(pack_schemas(schemas), message_bytes):
+                await write(call, part)
         while True:
             # A due receipt needs a write anyway, so it also takes the messages of a pause along.
             while not (receipts.is_due or self._closing or call.done()):
