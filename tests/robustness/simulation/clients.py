@@ -8,6 +8,7 @@ from contextlib import suppress
 from raftify.client.client import RaftServiceClient
 from raftify.errors import OutcomeUnknown, RaftifyError
 from raftify.errors.reasons import ErrorReason
+from raftify.sessions import WithHeader
 from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
@@ -69,6 +70,7 @@ class SessionClient(WorkloadClient):
     async def _unreliable_propose(self, data: bytes, *, timeout: float | None) -> bytes:
         client = self._client
         assert client is not None
+        data = WithHeader(data)
         if self.random.random() > 0.3:
             return await client.propose(data, timeout=timeout)
 

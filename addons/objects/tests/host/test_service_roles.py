@@ -16,7 +16,7 @@ from addons.objects.tests.support.service import Journal, JournalService
 from raftify import Config, Raft, Session, TlsConfig
 from raftify.callers import REQUEST, SESSION_PREFIX, Caller
 from raftify.errors import PermissionDenied, SessionExpired
-from raftify.sessions import OPEN_ENTRY, with_owner
+from raftify.sessions import OPEN_ENTRY, WithHeader, with_owner
 from raftify.transport import RemoteNode, connect
 from raftify.transport.connection.authority import Authority
 from raftify.transport.protocol.rpcs import PROPOSE
@@ -145,5 +145,5 @@ async def test_a_session_belongs_to_the_name_in_the_certificate(tmp_path: Path, 
         assert own._id == session
         with pytest.raises(SessionExpired):
             await (calls_of(rafts[1]).request if kind == "objects" else rafts[1].propose)(
-                REQUEST.pack(SESSION_PREFIX, session, 2, 0) + call
+                WithHeader(REQUEST.pack(SESSION_PREFIX, session, 2, 0) + call)
             )
