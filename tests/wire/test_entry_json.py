@@ -1,5 +1,6 @@
 """The default encoding of log entries."""
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -9,6 +10,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from raftify import AbstractLogEntry, ConfigError, Role
+from raftify.wire.entry_json import EntryAdmission
 
 
 @dataclass
@@ -44,23 +46,44 @@ def test_the_base_class_decodes_the_values_of_a_subclass(kind: type, value: obje
     assert Command.decode(entry.encode()) == entry
 
 
-def test_a_release_can_add_a_field_with_the_default_none() -> None:
-    old, new = release(), release(("ttl", int | None, None))
-    assert new("a").encode() == old("a").encode() == b'{"Set":{"key":"a"}}'
-    assert new.decode(b'{ "Set": {"key": "a"} }') == new("a")
-    with pytest.raises(ValueError, match="other fields"):
-        old.decode(new("a", 5).encode())
+def test_an_entry_has_all_its_fields_and_names_those_with_their_default() -> None:
+    new = release(("ttl", int, 0), ("tag", str, ""))
+    assert new("a", 5).encode() == b'{"Set":{"key":"a","ttl":5,"tag":""},"$defaults":["tag"]}'
 
 
-@pytest.mark.parametrize("added", [("id", UUID, field(default_factory=uuid4)), ("ttl", int, 5)])
-def test_no_member_invents_a_missing_value(added: object) -> None:
-    with pytest.raises(ValueError, match="other fields"):
-        release(added).decode(release()("a").encode())
+def test_a_decoded_entry_is_written_with_the_fields_that_it_lacked() -> None:
+    """msgspec leaves such a value in the class, and then does not write it."""
+    entry = release(("point", Point)).decode(b'{"Set":{"key":"a","point":{}}}')
+    assert b'{"x":0,"label":null}' in entry.encode()
+
+
+@pytest.mark.parametrize("make", [uuid4, lambda: UUID(int=0)])
+def test_no_member_invents_a_missing_value(make: Callable[[], UUID]) -> None:
+    with pytest.raises(ValueError, match="Set.id"):
+        release(("id", UUID, field(default_factory=make))).decode(release()("a").encode())
+
+
+def test_no_member_changes_a_value() -> None:
+    @dataclass
+    class Set(AbstractLogEntry):
+        key: str
+
+        def __post_init__(self) -> None:
+            self.key = self.key.lower()
+
+    with pytest.raises(ValueError, match="Set.key"):
+        Set.decode(release()("A").encode())
+
+
+def test_the_order_of_fields_and_of_a_set_has_no_meaning() -> None:
+    kind = release(("numbers", set[int]))
+    data = b'{ "Set": {"numbers": [3, 10, 1], "key": "a"} }'
+    assert kind.decode(data) == kind("a", {1, 3, 10})
 
 
 @pytest.mark.parametrize("data", [b"", b"hello", b"{}", b'{"Get":{}}', b'{"Set":{"key":1}}'])
 def test_other_data_is_refused(data: bytes) -> None:
-    with pytest.raises(ValueError, match=r"Set|Class"):
+    with pytest.raises(ValueError, match=r"Set|Class|entry"):
         release().decode(data)
 
 
@@ -84,8 +107,14 @@ def test_a_value_that_would_change_is_refused(kind: type, value: object) -> None
 
 
 def test_the_limit_for_nesting_does_not_depend_on_the_stack() -> None:
+    kind = release(("v", Any))
+    admission = EntryAdmission(kind)
     with pytest.raises(ValueError, match="nested"):
-        release(("v", Any)).decode(b'{"Set":{"key":"a","v":%b}}' % (b"[" * 70 + b"]" * 70))
+        admission.admit(b'{"Set":{"key":"a","v":%b}}' % (b"[" * 70 + b"]" * 70), {})
+    with pytest.raises(ValueError, match="no valid entry"):
+        kind.decode(b'{"Set":{"key":"a","v":%b}}' % (b"[" * 10**6 + b"]" * 10**6))
+    harmless = kind("\\", ['"' + "[{" * 70, *[[]] * 70]).encode()
+    assert admission.admit(harmless, {}) == harmless
 
 
 def test_two_classes_with_one_name_are_not_confused() -> None:
