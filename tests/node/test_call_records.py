@@ -32,6 +32,7 @@ from raftify.testing import MemoryNetwork
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import Problem, ProblemKind
 from tests.support.machines import Tally
+from tests.support.releases.journal import Journal
 from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
 
 LOG = logging.getLogger("tests.call_records")
@@ -351,10 +352,7 @@ class ExitingEntry(AbstractLogEntry):
 
 @pytest.mark.real
 async def test_an_exit_in_decode_fails_only_its_proposal(tmp_path: Path) -> None:
-    class Typed(Tally):
-        entry_type = ExitingEntry
-
-    async with real_node(Typed(), tmp_path) as raft:
+    async with real_node(Journal(ExitingEntry), tmp_path) as raft:
         with pytest.raises(UnsupportedCommand):
             await raft.propose(ExitingEntry())
         await raft.read_index()

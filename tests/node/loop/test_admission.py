@@ -3,66 +3,82 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from dataclasses import make_dataclass
+from collections import Counter
+from typing import Any
 
 import pytest
 
-from raftify import AbstractLogEntry, OutcomeUnknown, StateMachineError, UnsupportedCommand
+from raftify import AbstractLogEntry, OutcomeUnknown, UnsupportedCommand
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally
+from tests.support.releases import first, second
+from tests.support.releases.journal import Journal, line_of
 from tests.support.simulation import simulated
 
-OldSet = make_dataclass("Set", [("key", str)], bases=(AbstractLogEntry,))
-NewSet = make_dataclass("Set", [("key", str), ("ttl", int | None, None)], bases=(AbstractLogEntry,))
 
-
-class Typed(Tally):
-    entry_type: type[AbstractLogEntry]
-
-    def __init__(self, entry_type: type[AbstractLogEntry]) -> None:
-        super().__init__()
-        self.entry_type = entry_type
-
-    async def apply(self, data: bytes) -> bytes:
-        self.entry_type.decode(data)
-        return await super().apply(data)
-
-
-@simulated(0, logger=logging.getLogger(__name__))
-async def test_an_old_release_refuses_as_leader_and_stops_as_follower(
-    cluster: SimulatedCluster[Typed], caplog: pytest.LogCaptureFixture
-) -> None:
-    cluster.make_machine = map(Typed, [OldSet, NewSet, NewSet]).__next__
+@simulated(0)
+async def test_an_old_leader_refuses_for_each_caller(cluster: SimulatedCluster[Journal]) -> None:
+    cluster.make_machine = map(Journal, [first.Set, second.Set, second.Set]).__next__
     old, new, _ = await cluster.start(3, first_leader=1)
     async with cluster.client() as client:
         for caller in (old.raft, new.raft, client, client.session()):
-            for invalid in (b"", b"hello", b"[" * 100_000, NewSet("a", 5)):
+            for invalid in (b"", b"hello", b"[" * 100_000, second.Set("a", ttl=5)):
                 with pytest.raises(UnsupportedCommand):
                     await caller.propose(invalid)
-            await caller.propose(NewSet("a"))
-    assert await old.raft.read(lambda tally: tally.counts.total()) == 4
-    await new.raft.transfer_leader(new.id)
-    await new.raft.propose(NewSet("a", 5))
-    with pytest.raises(StateMachineError):
-        await old.outcome()
-    assert "self.entry_type.decode(data)" in caplog.text
-    assert "ValueError: the data has other fields" in caplog.text
+            await caller.propose(second.Set("a"))
+    assert await old.raft.read(lambda journal: len(journal.lines)) == 4
+
+
+class OwnFormat(AbstractLogEntry[str]):
+    """Reads the entries of the first release. It has no schema, so other leaders do not refuse."""
+
+    def encode(self) -> bytes:
+        raise NotImplementedError
+
+    @classmethod
+    def decode(cls, data: bytes) -> Any:
+        return first.Set.decode(data)
 
 
 @simulated(0)
 async def test_a_session_does_not_take_a_refusal_as_the_result_of_an_earlier_attempt(
-    cluster: SimulatedCluster[Typed],
+    cluster: SimulatedCluster[Journal],
 ) -> None:
-    cluster.make_machine = map(Typed, [NewSet, OldSet, OldSet]).__next__
+    cluster.make_machine = map(Journal, [second.Set, OwnFormat, OwnFormat]).__next__
     new, *others = await cluster.start(3, first_leader=1)
     async with cluster.client() as client:
         session = client.session()
-        await session.propose(NewSet("a"))
+        await session.propose(second.Set("a"))
         for other in others:
             cluster.network.cut(new.name, other.name, both_ways=True)
-        with pytest.raises(OutcomeUnknown, match="cannot decode"):
-            await session.propose(NewSet("a", 5), timeout=30)
+        with pytest.raises(OutcomeUnknown) as raised:
+            await session.propose(second.Set("a", ttl=5), timeout=30)
+    assert isinstance(raised.value.__cause__, UnsupportedCommand)
+
+
+@simulated(0)
+async def test_the_check_leaves_the_other_proposals_to_the_next_iteration_after_20_ms(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    #: By proposal: the length of the log during its check.
+    log_lengths: dict[bytes, int] = {}
+
+    class SlowToDecode(OwnFormat):
+        @classmethod
+        def decode(cls, data: bytes) -> Any:
+            if data not in log_lengths:  # otherwise `apply` needs the entry
+                log_lengths[data] = node.runtime._raw.raft.raft_log.last_index()
+                node.set_clock(jump=0.008)
+            return super().decode(data)
+
+    cluster.make_machine = lambda: Journal(SlowToDecode)
+    (node,) = await cluster.start(1)
+    entries = [first.Set(str(number)) for number in range(10)]
+
+    assert await node.raft.propose_many(entries) == [line_of(entry) for entry in entries]
+
+    checks_per_append = Counter(log_lengths.values())
+    assert list(checks_per_append.values()) == [3, 3, 3, 1]
 
 
 class Slow(Tally):

@@ -1,0 +1,514 @@
+"""Members with different entry classes: the leader refuses an entry, or a member pauses."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field, make_dataclass
+from functools import partial, reduce
+from itertools import product
+from operator import or_
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftify import (
+    AbstractLogEntry,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    Rejected,
+    UnsupportedCommand,
+)
+from raftify.errors import QuotaExceeded
+from raftify.node.apply.applier import agreed_state
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.network import LinkConditions
+from raftify.typed import EntryType
+from raftify.wire.problem import ProblemKind
+from tests.support.local_cluster import LocalCluster, LocalNode
+from tests.support.releases import first, second, third
+from tests.support.releases.journal import Journal, PlainJournal, line_of
+from tests.support.simulation import FEW_HEARTBEATS, simulated, start_with, until
+
+Cluster = SimulatedCluster[Journal]
+Node = SimulatedNode[Journal]
+
+OLD: EntryType = first.ENTRY_TYPE
+NEW: EntryType = third.ENTRY_TYPE
+#: Entries that the old release can read.
+COMPATIBLE = [
+    first.Set("from the old release"),
+    third.Set("with all defaults"),
+    third.Set("with a nested default", points=[third.Point(1)]),
+]
+#: Entries that only the new release can read.
+INCOMPATIBLE = [
+    third.Delete("new class"),
+    third.Set("new field", ttl=5),
+    third.Set("new enum member", third.Color.BLUE),
+    third.Set("new nested field", points=[third.Point(1), third.Point(1, 2)]),
+    third.Set("new nested class", options=third.Options(4)),
+    third.Set(7),  # a wider type
+]
+DELETE = third.Delete("a")
+
+scenario = simulated(0, raft_config=FEW_HEARTBEATS, state_check_interval=1.0)
+
+
+@pytest.fixture(params=[Journal, PlainJournal], ids=["async", "plain"])
+def journal(request: pytest.FixtureRequest) -> Any:
+    return request.param
+
+
+async def start(cluster: Cluster, journal: type[Journal], *releases: EntryType) -> list[Node]:
+    """Start one member for each release. Node 1 leads."""
+    machines = map(journal, releases)
+    cluster.make_machine = lambda: next(machines)
+    nodes = await cluster.start(len(releases), first_leader=1)
+    await cluster.converge()
+    return nodes
+
+
+def restart(node: Node, release: EntryType) -> None:
+    node.crash(power_lost=False)
+    start_with(node, partial(type(node.machine), release))
+
+
+async def install(cluster: Cluster, node: Node, release: EntryType) -> None:
+    """Restart `node` with `release`, and wait until the other running members know that."""
+    restart(node, release)
+    others = [other for other in cluster.running() if other is not node]
+    await cluster.until(lambda: all(knows_release(other, of=node) for other in others))
+    await cluster.until(lambda: all(knows_release(node, of=other) for other in others))
+
+
+def knows_release(node: Node, *, of: Node) -> bool:
+    reported = node.runtime.context.activity.entry_schemas.get(of.id)
+    return reported == of.runtime.state.entry_schemas
+
+
+def has_problem(node: Node, kind: ProblemKind) -> bool:
+    return any(problem.kind is kind for problem in node.runtime.state.problems)
+
+
+async def wait_for_pause(cluster: Cluster, node: Node) -> None:
+    await cluster.until(lambda: bool(node.runtime.state.pause))
+    await cluster.until(lambda: has_problem(node, ProblemKind.STATE_MACHINE))
+
+
+async def lead(cluster: Cluster, node: Node) -> None:
+    await cluster.converge()
+    await node.raft.transfer_leader(node.id)
+
+
+async def assert_all_have(cluster: Cluster, entries: list[Any]) -> None:
+    """Assert that each member runs, and has applied exactly `entries`."""
+    await cluster.converge()
+    for node in cluster.nodes.values():
+        assert node.running
+        assert node.machine.lines == [line_of(entry) for entry in entries]
+
+
+# -- the leader refuses ---------------------------------------------------------------------
+
+
+@scenario
+async def test_a_new_class_at_the_first_upgraded_member_stops_no_old_member(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    leader, _, _ = await start(cluster, journal, NEW, OLD, OLD)
+    await cluster.until(lambda: has_problem(leader, ProblemKind.MIXED_RELEASES))
+
+    with pytest.raises(UnsupportedCommand):
+        await leader.raft.propose(DELETE)
+
+    await leader.raft.propose(third.Set("a"))
+    await assert_all_have(cluster, [third.Set("a")])
+
+
+@scenario
+async def test_an_added_field_stops_no_upgraded_follower(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    leader, _, _ = await start(cluster, journal, OLD, second.ENTRY_TYPE, second.ENTRY_TYPE)
+    await leader.raft.propose(first.Set("a"))
+    await assert_all_have(cluster, [second.Set("a", ttl=0)])
+
+
+@scenario
+async def test_each_leader_refuses_only_the_new_entries_until_the_rollout_ends(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    nodes = await start(cluster, journal, OLD, OLD, OLD)
+    accepted: list[Any] = []
+    async with cluster.client() as client:
+        for next_to_upgrade in nodes:
+            for leader in nodes:
+                await lead(cluster, leader)
+                await client.propose_many(COMPATIBLE)
+                accepted += COMPATIBLE
+                for entry in INCOMPATIBLE:
+                    with pytest.raises(UnsupportedCommand):
+                        await client.propose(entry)
+            await install(cluster, next_to_upgrade, NEW)
+        leader = await cluster.leader()
+        await leader.raft.propose_many(INCOMPATIBLE)
+
+    await assert_all_have(cluster, accepted + INCOMPATIBLE)
+    await cluster.until(lambda: not has_problem(leader, ProblemKind.MIXED_RELEASES))
+
+
+@scenario
+async def test_a_rollback_is_safe_until_a_new_entry_is_accepted(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    nodes = await start(cluster, journal, NEW, NEW, NEW)
+    await nodes[0].raft.propose_many(COMPATIBLE)
+
+    for node in reversed(nodes):
+        await install(cluster, node, OLD)
+        leader = await cluster.leader()
+        with pytest.raises(UnsupportedCommand):
+            await leader.raft.propose(DELETE)
+
+    await assert_all_have(cluster, COMPATIBLE)
+
+
+@scenario
+async def test_a_member_that_is_down_counts_for_the_next_leader_until_its_removal(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    one, two, old = await start(cluster, journal, NEW, NEW, OLD)
+    await cluster.until(lambda: knows_release(two, of=old))
+    old.crash()
+
+    for leader in (one, two):
+        await lead(cluster, leader)
+        with pytest.raises(UnsupportedCommand):
+            await leader.raft.propose(DELETE)
+
+    await two.raft.change_config(remove=[old.id])
+    assert await two.raft.propose(DELETE) == line_of(DELETE)
+
+
+@dataclass
+class Set(AbstractLogEntry[str]):
+    """`second.Set` in a release that changes the default of `ttl`."""
+
+    key: str
+    color: first.Color = first.Color.RED
+    points: list[first.Point] = field(default_factory=list)
+    ttl: int = 60
+
+
+@scenario
+async def test_a_changed_default_changes_no_entry_whose_writer_or_leader_had_the_field(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    one, two, _ = await start(cluster, journal, second.Set, Set, second.Set)
+    for leader in (one, two):
+        await lead(cluster, leader)
+        await leader.raft.propose_many([second.Set("zero"), Set("sixty"), first.Set("leader's")])
+
+    await install(cluster, one, Set)
+
+    under_one = [Set("zero", ttl=0), Set("sixty", ttl=60), Set("leader's", ttl=0)]
+    under_two = [Set("zero", ttl=0), Set("sixty", ttl=60), Set("leader's", ttl=60)]
+    await assert_all_have(cluster, under_one + under_two)
+
+
+# -- a member pauses ------------------------------------------------------------------------
+
+
+async def start_with_unheard_member(cluster: Cluster, journal: type[Journal]) -> list[Node]:
+    """Return two members with the new release, and an old one that has been down since before."""
+    one, two, old = await start(cluster, journal, OLD, OLD, OLD)
+    old.crash()
+    await install(cluster, one, NEW)
+    await install(cluster, two, NEW)
+    await lead(cluster, one)
+    return [one, two, old]
+
+
+async def start_with_paused_member(cluster: Cluster, journal: type[Journal]) -> list[Node]:
+    """Return the leader, a follower, and an old member that has paused at `DELETE`."""
+    one, two, old = await start_with_unheard_member(cluster, journal)
+    await one.raft.session().propose(DELETE)
+    restart(old, OLD)
+    await wait_for_pause(cluster, old)
+    await cluster.until(lambda: knows_release(one, of=old))
+    return [one, two, old]
+
+
+@pytest.mark.parametrize("entry", INCOMPATIBLE, ids=lambda entry: str(entry.key))
+@scenario
+async def test_an_unheard_member_pauses_directly_before_the_new_entry(
+    cluster: Cluster, journal: type[Journal], entry: Any
+) -> None:
+    leader, _, old = await start_with_unheard_member(cluster, journal)
+    entries = [first.Set("before"), entry, first.Set("after")]
+    await leader.raft.propose_many(entries)
+
+    restart(old, OLD)
+    await wait_for_pause(cluster, old)
+    assert old.machine.lines == [line_of(entries[0])]
+    with pytest.raises(DeadlineExceeded):
+        await old.raft.read(lambda machine: machine.lines, timeout=1)
+
+    await install(cluster, old, NEW)
+    await assert_all_have(cluster, entries)
+
+
+@scenario
+async def test_a_paused_member_restarts_and_provides_the_quorum(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    leader, follower, old = await start_with_paused_member(cluster, journal)
+    # The start of the old member must not compare its state with this digest.
+    await cluster.until(lambda: has_later_digest(old))
+    restart(old, OLD)
+    await wait_for_pause(cluster, old)
+    await cluster.until(lambda: knows_release(leader, of=old))
+
+    follower.crash()
+    await leader.raft.propose(DELETE)
+
+    await install(cluster, follower, NEW)
+    await old.stop()
+    await install(cluster, old, NEW)
+    await assert_all_have(cluster, [DELETE, DELETE])
+
+
+def has_later_digest(node: Node) -> bool:
+    """Return True if the log of `node` has an agreed digest of a state that it has not reached."""
+    storage = node.runtime.storage
+    applied = node.runtime.state.applied
+    entries = storage.entries(applied + 1, storage.initial_state().hard_state.commit + 1, 1 << 20)
+    digests = [agreed_state(entry, needs_majority=True) for entry in entries]
+    return any(digest.index > applied for digest in digests if digest)
+
+
+@scenario
+async def test_a_paused_member_that_is_elected_gives_up_its_leadership(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    one, two, old = await start_with_paused_member(cluster, journal)
+    two.crash()
+    await one.raft.propose(DELETE)
+    one.crash()
+
+    # Node 2 lacks the last entry, so only the paused member can win the election.
+    restart(two, NEW)
+    await cluster.until(lambda: old.leads)
+    await cluster.until(lambda: two.leads)
+
+    await two.raft.propose(DELETE)
+    assert two.machine.lines == [line_of(DELETE)] * 3
+
+
+@scenario
+async def test_the_snapshot_of_a_paused_member_has_the_sessions_from_before_the_entry(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    leader, _, old = await start_with_unheard_member(cluster, journal)
+    session = leader.raft.session()
+    await session.propose(first.Set("a"))
+    sessions_before = leader.runtime._runner.sessions.encode()
+    await session.propose(DELETE)  # its header lets the members drop the earlier result
+
+    restart(old, OLD)
+    await wait_for_pause(cluster, old)
+    assert old.runtime._runner.sessions.encode() == sessions_before
+    assert await old.raft.make_snapshot() == old.runtime.state.applied
+
+    await install(cluster, old, NEW)
+    await assert_all_have(cluster, [first.Set("a"), DELETE])
+    assert old.runtime._runner.sessions.encode() == leader.runtime._runner.sessions.encode()
+
+
+@simulated(0, raft_config=FEW_HEARTBEATS, snapshot_keep_entries=0)
+async def test_a_snapshot_of_the_leader_ends_the_pause(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    leader, follower, old = await start_with_paused_member(cluster, journal)
+    cluster.network.isolate(old.name)
+    await leader.raft.propose(DELETE)
+    await cluster.until(lambda: (leader.last_contact_seconds(old.id) or 0) > 10)
+    index = await leader.raft.make_snapshot()
+    await cluster.until(lambda: leader.view.disk.first_index > index)
+
+    cluster.heal()
+    await old.applied(index)
+    await cluster.until(lambda: not has_problem(old, ProblemKind.STATE_MACHINE))
+    await cluster.until(lambda: knows_release(leader, of=old))
+
+    # The member applies entries again, so it counts again for the leader's check.
+    with pytest.raises(UnsupportedCommand):
+        await leader.raft.propose(DELETE)
+    await follower.raft.propose(first.Set("a"))
+    await assert_all_have(cluster, [DELETE, DELETE, first.Set("a")])
+
+
+@simulated(0, raft_config=FEW_HEARTBEATS, storage_reserve_bytes=100_000)
+async def test_a_paused_member_that_fills_its_quota_keeps_running(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    leader, follower, old = await start_with_paused_member(cluster, journal)
+    old.storage.size_bytes = 1_000_000
+    restart(old, OLD)
+    await wait_for_pause(cluster, old)
+    await cluster.until(lambda: knows_release(leader, of=old))
+    follower.crash()
+    # Until then, the leader counts the free space of that follower.
+    await cluster.until(lambda: (leader.last_contact_seconds(follower.id) or 0) > 3)
+    large = first.Set("x" * 20_000)
+    accepted: list[Any] = [DELETE]
+
+    async def fill() -> None:
+        for _ in range(100):
+            await leader.raft.propose(large)
+            accepted.append(large)
+
+    # The paused member cannot compact its log, and the quorum needs it.
+    with pytest.raises(QuotaExceeded):
+        await fill()
+    assert len(accepted) > 1
+
+    await install(cluster, follower, NEW)
+    await cluster.until(lambda: len(follower.machine.lines) == len(accepted))
+    await leader.raft.propose(large)
+    assert old.running
+
+    old.storage.size_bytes = 100_000_000
+    await install(cluster, old, NEW)
+    await assert_all_have(cluster, [*accepted, large])
+
+
+# -- faults. The simulation of the kind `rollout` has many more -----------------------------
+
+
+async def write_once(cluster: Cluster, entry: Any, acknowledged: list[str]) -> None:
+    async with cluster.client() as client:
+        with suppress(Rejected, OutcomeUnknown):
+            acknowledged.append(await client.session().propose(entry, timeout=2))
+
+
+async def assert_none_is_lost_or_doubled(cluster: Cluster, acknowledged: list[str]) -> None:
+    """Install the new release everywhere, and check the lines of all members."""
+    for node in cluster.nodes.values():
+        assert node.failure is None
+        restart(node, NEW)
+    await cluster.converge()
+    lines = cluster.nodes[1].machine.lines
+    assert len(lines) == len(set(lines))
+    assert set(lines) >= set(acknowledged) > set()
+    assert all(node.machine.lines == lines for node in cluster.nodes.values())
+
+
+@scenario
+async def test_random_crashes_with_either_release_lose_no_write(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    nodes = await start(cluster, journal, NEW, NEW, NEW)
+    random = Random(0)
+    acknowledged: list[str] = []
+    for number in range(10):
+        await write_once(cluster, first.Set(str(number)), acknowledged)
+        await write_once(cluster, third.Delete(str(number)), acknowledged)
+        node = random.choice(nodes)
+        assert node.failure is None
+        node.crash()
+        restart(node, random.choice([OLD, NEW, NEW]))
+
+    await assert_none_is_lost_or_doubled(cluster, acknowledged)
+
+
+@scenario
+async def test_a_rollout_and_its_rollback_on_a_faulty_network_lose_no_write(
+    cluster: Cluster, journal: type[Journal]
+) -> None:
+    nodes = await start(cluster, journal, OLD, OLD, OLD)
+    faulty = LinkConditions(delay=0.005, jitter=0.01, loss=0.05, duplicate=0.1, reorder=0.2)
+    acknowledged: list[str] = []
+    for step, (release, node) in enumerate(product([NEW, OLD], nodes)):
+        # The others cannot hear that this member has another release.
+        cluster.network.isolate(node.name)
+        assert node.failure is None
+        restart(node, release)
+        await write_once(cluster, first.Set(f"isolated {step}"), acknowledged)
+        await write_once(cluster, third.Delete(f"isolated {step}"), acknowledged)
+        cluster.heal()
+        cluster.network.set_conditions(faulty)
+        await write_once(cluster, first.Set(f"connected {step}"), acknowledged)
+        await write_once(cluster, third.Delete(f"connected {step}"), acknowledged)
+
+    cluster.heal()
+    await assert_none_is_lost_or_doubled(cluster, acknowledged)
+
+
+# -- gRPC -----------------------------------------------------------------------------------
+
+
+def real_cluster(directory: Path, *releases: EntryType) -> LocalCluster:
+    """Return a cluster whose starts get `releases`, one after the other."""
+    machines: Any = map(Journal, releases)
+    return LocalCluster(directory, lambda: next(machines))
+
+
+def schemas_at(node: LocalNode, *, of: LocalNode) -> bytes | None:
+    return node.raft._node.context.activity.entry_schemas.get(of.id)
+
+
+@pytest.mark.real
+async def test_a_member_with_500_entry_classes_joins(tmp_path: Path) -> None:
+    fields = [(f"field_{number}", int) for number in range(6)]
+    bases = (AbstractLogEntry,)
+    classes = [make_dataclass(f"Do{number}", fields, bases=bases) for number in range(501)]
+    old_release = reduce(or_, classes[:500])
+    new_release = old_release | classes[500]
+
+    async with real_cluster(tmp_path, new_release, old_release) as cluster:
+        leader = await cluster.bootstrap()
+        member = await cluster.join(leader)
+        await cluster.wait_until_applied()
+        assert schemas_at(leader, of=member) == member.raft._node.state.entry_schemas
+        with pytest.raises(UnsupportedCommand):
+            await leader.raft.propose(classes[500](1, 2, 3, 4, 5, 6))
+
+
+@pytest.mark.real
+async def test_a_refusal_and_a_pause_over_grpc(tmp_path: Path) -> None:
+    async with real_cluster(tmp_path, NEW, NEW, OLD, NEW, OLD, NEW) as cluster:
+        one = await cluster.grow_to(3)
+        two, three = cluster.nodes[2], cluster.nodes[3]
+        await until(lambda: bool(schemas_at(one, of=three) and schemas_at(two, of=three)), 30)
+        with pytest.raises(UnsupportedCommand):
+            await two.raft.session().propose(DELETE, timeout=30)
+
+        async def install_on_three() -> LocalNode:
+            await cluster.stop(cluster.nodes[3])
+            return cluster.restart(three)
+
+        async def wait_for_report(schemas: bytes) -> None:
+            def is_known() -> bool:
+                leaders = [node for node in (one, two) if node.raft.is_leader()]
+                return any(schemas_at(leader, of=three) == schemas for leader in leaders)
+
+            await until(is_known, 30)
+
+        session = one.raft.session()
+        await install_on_three()
+        await wait_for_report(one.raft._node.state.entry_schemas)
+        await session.propose(DELETE, timeout=30)
+
+        # After the rollback, the member pauses, and no longer prevents the new entries.
+        paused = await install_on_three()
+        await wait_for_report(b"")
+        await session.propose(DELETE, timeout=30)
+        assert paused.raft._node.state.pause
+        assert vars(paused.machine)["lines"] == []
+
+        upgraded = await install_on_three()
+        await cluster.wait_until_applied()
+        assert vars(upgraded.machine)["lines"] == [line_of(DELETE)] * 2
