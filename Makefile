@@ -145,6 +145,7 @@ check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=core SEEDS=1000
 	$(MAKE) sim KIND=focused SEEDS=300
 	$(MAKE) sim KIND=start SEEDS=200
+	$(MAKE) sim KIND=rollout SEEDS=200
 	$(MAKE) sim KIND=full SEEDS=100
 
 check-chaos: $(VENV)/.integration ## faults of processes, network and disks, with three nodes

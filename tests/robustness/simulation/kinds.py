@@ -12,6 +12,7 @@ KINDS = {
     "focused": "tests.robustness.simulation.focused.run",
     "core": "tests.robustness.simulation.core.core_run",
     "start": "tests.cluster.lifecycle_run",
+    "rollout": "tests.robustness.simulation.rollout_run",
 }
 
 

@@ -20,6 +20,6 @@ def each_recorded_seed(distribution: Distribution, *fast_kinds: str) -> pytest.M
 
 
 @pytest.mark.timeout(120)
-@each_recorded_seed(FRAMEWORK, "core", "full")
+@each_recorded_seed(FRAMEWORK, "core", "full", "rollout")
 def test_a_recorded_seed_passes(kind: str, seed: int) -> None:
     load_run(FRAMEWORK.kinds[kind])(seed)

@@ -1,0 +1,185 @@
+"""The fault run in which the members change between three releases with typed entries.
+
+An operator rolls releases out and back, while the usual faults occur. A node that restarts after a
+fault sometimes gets any release. Clients propose entries of all releases, also in sessions. So the
+leaders refuse entries, and members pause. At the end, each member gets the last release.
+
+No member may stop, and each entry must have the same result on all members. The members must
+converge, with each acknowledged write once, and with the values that its client has written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+from raftify import AbstractStateMachine
+from raftify.testing.errors import CheckFailed
+from raftify.testing.fault_injection import RunReport, Workload
+from raftify.testing.fault_injection.actors import FinalChecks, Supervisor, workload_clients
+from raftify.testing.fault_injection.context import (
+    Actor,
+    RunContext,
+    draw_run_config,
+    sleep_until_end,
+)
+from raftify.testing.fault_injection.runner import run
+from raftify.testing.history.history import History
+from raftify.testing.history.models import Model
+from raftify.testing.simulation import SimulatedNode
+from raftify.testing.simulation.observer import NodeView, Observer
+from raftify.testing.simulation.trace import Trace
+from raftify.typed import decode_result
+from tests.robustness.simulation.clients import SessionClient
+from tests.support.releases import first, second, third
+from tests.support.releases.journal import Journal, PlainJournal, line_of
+
+RELEASES = (first.ENTRY_TYPE, second.ENTRY_TYPE, third.ENTRY_TYPE)
+#: Seconds of the fault phase.
+_SECONDS = 7.0
+
+
+class JournalWorkload(Workload):
+    """An operation is an entry whose key is the number of the write.
+
+    Attributes:
+        releases: a node that starts gets one of them.
+    """
+
+    def __init__(self, release: Any) -> None:
+        self.releases = [release]
+
+    def state_machine(self, random: Random) -> Journal:
+        journal = random.choice([Journal, PlainJournal])
+        return journal(random.choice(self.releases))
+
+    def draw_write(self, random: Random, number: int) -> object:
+        key = str(number)
+        for_all_releases = [
+            first.Set(key),
+            first.Set(key, points=[first.Point(1)]),
+            second.Set(key),
+            third.Set(key, points=[third.Point(1)]),
+        ]
+        for_later_releases = [
+            second.Set(key, ttl=5),
+            second.Delete(key),
+            third.Set(key, ttl=7),
+            third.Set(number),
+            third.Set(key, third.Color.BLUE),
+            third.Set(key, points=[third.Point(1), third.Point(1, 2)]),
+            third.Set(key, options=third.Options(4)),
+        ]
+        return random.choice(random.choice([for_all_releases, for_later_releases]))
+
+    def draw_read(self, random: Random) -> None:
+        return None
+
+    def encode(self, operation: Any, number: int) -> bytes:
+        data: bytes = operation.encode()
+        return data
+
+    def decode(self, operation: Any, result: bytes) -> Any:
+        line = decode_result(operation, result)
+        if line != line_of(operation):
+            raise CheckFailed(f"{operation} has the result {line!r}")
+        return line
+
+    def read(self, machine: AbstractStateMachine, operation: Any) -> Any:
+        raise NotImplementedError
+
+    def models(self, history: History) -> Sequence[tuple[Model[Any], History]]:
+        """Return no model, because a result does not depend on the order of the entries."""
+        return []
+
+    def applied(self, machine: AbstractStateMachine) -> list[int]:
+        assert isinstance(machine, Journal)
+        return [int(line.split()[0]) for line in machine.lines]
+
+
+class Operator(Actor):
+    """Installs one release after the other, on one machine at a time."""
+
+    def __init__(self, context: RunContext, workload: JournalWorkload) -> None:
+        super().__init__(context)
+        self._workload = workload
+        self._random = Random(f"{context.config.seed}/operator")
+
+    async def run(self) -> None:
+        context, random = self.context, self._random
+        while not context.over:
+            await sleep_until_end(context, random.uniform(0.3, 1.5))
+            release = random.choice(RELEASES)
+            self._workload.releases = [*[release] * 12, *RELEASES]
+            nodes = list(context.cluster.nodes.values())
+            for node in random.sample(nodes, random.randint(1, len(nodes))):
+                if not context.over and node.machine.entry_type != release:
+                    await context.run_and_count("install", context.requests, self._end(node))
+                    await sleep_until_end(context, random.uniform(0, 1))
+
+    async def _end(self, node: SimulatedNode) -> None:
+        """End the process of `node`, perhaps after a snapshot. The supervisor starts the next."""
+        if node.running and not node.paused and self._random.random() < 0.3:
+            await node.raft.make_snapshot()
+        if self._random.random() < 0.5:
+            node.crash()
+        else:
+            await node.stop()
+
+    async def after_faults(self) -> None:
+        self._workload.releases = [RELEASES[-1]]
+        for node in self.context.running():
+            if node.machine.entry_type != RELEASES[-1]:
+                await node.stop()
+
+    async def check(self, members: list[SimulatedNode]) -> None:
+        written = {line_of(call.input) for _, call in self.context.writes}
+        for node in members:
+            assert isinstance(node.machine, Journal)
+            if changed := [line for line in node.machine.lines if line not in written]:
+                raise CheckFailed(f"{node} has values that no client has written: {changed}")
+
+
+class PauseCounter(Observer):
+    """Counts the pauses, and how they end. The report then shows that the runs reach them."""
+
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+        self._paused: set[int] = set()
+
+    def on_step(self, node: NodeView) -> None:
+        is_new = node.id not in self._paused
+        if is_new and self._context.cluster.nodes[node.id].runtime.state.pause:
+            self._paused.add(node.id)
+            self._context.milestones["member paused"] += 1
+
+    def on_restore(self, node: NodeView, index: int) -> None:
+        if node.id in self._paused:
+            self._context.milestones["paused member restored a snapshot"] += 1
+
+    def on_end(self, node: NodeView, how: str) -> None:
+        self._paused.discard(node.id)
+
+
+def run_seed(seed: int | str, *, trace: Trace | None = None) -> RunReport:
+    """Execute the run of `seed`. See `raftify.testing.fault_injection.run_seed` for its errors."""
+    random = Random(f"{seed}/rollout")
+    workload = JournalWorkload(random.choice(RELEASES))
+    config = draw_run_config(seed, size=random.choice([3, 3, 3, 3, 3, 4, 5]), seconds=_SECONDS)
+    # With more faults, a short run would rarely have a leader.
+    config = replace(config, clients=2, operations_per_second=5.0, fault_interval=1.5)
+
+    def create_actors(context: RunContext) -> list[Actor]:
+        context.cluster.observers.append(PauseCounter(context))
+        clients = workload_clients(context)
+        return [
+            Supervisor(context),
+            *clients,
+            SessionClient(context, "repeater"),
+            Operator(context, workload),
+            FinalChecks(context, clients[0]),
+        ]
+
+    return run(config, workload, actors=create_actors, trace=trace)
