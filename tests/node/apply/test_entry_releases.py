@@ -93,8 +93,12 @@ def has_problem(node: Node, kind: ProblemKind) -> bool:
 
 
 async def wait_for_pause(cluster: Cluster, node: Node) -> None:
-    await cluster.until(lambda: bool(node.runtime.state.pause))
-    await cluster.until(lambda: has_problem(node, ProblemKind.STATE_MACHINE))
+    def has_paused() -> bool:
+        return bool(node.runtime.state.pause) and has_problem(node, ProblemKind.STATE_MACHINE)
+
+    await cluster.until(lambda: has_paused() or not node.running)
+    assert node.running, node.failure
+    assert not node.runtime._runner.condition.is_wrong
 
 
 async def lead(cluster: Cluster, node: Node) -> None:
