@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.support.nested_pytest import Results, run_suites
-from tests.testing.broken import machines
+from tests.testing.broken import machines, typed_machines
 from tests.testing.broken.machines import Words
 
 FILE = Path(machines.__file__)
+BROKEN: list[Any] = [*machines.BROKEN, *typed_machines.BROKEN]
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(scope="module")
 def results(tmp_path_factory: pytest.TempPathFactory) -> Results:
-    return run_suites(tmp_path_factory.mktemp("machines"), FILE, "-k", "not another_process")
+    directory = tmp_path_factory.mktemp("machines")
+    return run_suites(directory, FILE, typed_machines.__file__, "-k", "not another_process")
 
 
-@pytest.mark.parametrize("correct", machines.CORRECT)
+@pytest.mark.parametrize("correct", [*machines.CORRECT, *typed_machines.CORRECT])
 def test_a_correct_state_machine_passes(results: Results, correct: type[Words]) -> None:
     name = f"Test{correct.__name__}"
     assert name not in results.failed
@@ -28,7 +31,7 @@ def test_a_correct_state_machine_passes(results: Results, correct: type[Words]) 
 
 
 @pytest.mark.parametrize(
-    "broken", [machine for machine in machines.BROKEN if "another" not in machine.caught_by]
+    "broken", [machine for machine in BROKEN if "another" not in machine.caught_by]
 )
 def test_a_defect_is_detected(results: Results, broken: type[Words]) -> None:
     assert broken.caught_by in results.failed[f"Test{broken.__name__}"]

@@ -9,6 +9,7 @@ from typing import Any
 
 from raftify.api.raft import Raft
 from raftify.client.client import RaftServiceClient
+from raftify.client.payloads import payload
 from raftify.errors import (
     InvariantViolation,
     NodeRemoved,
@@ -194,7 +195,7 @@ class WorkloadClient(Actor):
         if operation is None:
             operation = workload.draw_write(self.random, number)
         data = workload.encode(operation, number)
-        while must_succeed and len(data) > self.context.config.max_proposal_bytes:
+        while must_succeed and len(payload(data)) > self.context.config.max_proposal_bytes:
             number = self.context.next_number()
             operation = workload.draw_write(self.random, number)
             data = workload.encode(operation, number)
@@ -204,7 +205,7 @@ class WorkloadClient(Actor):
         is_term_bound = node.raft.is_leader() and not must_succeed and self.random.random() < 0.2
         term = node.runtime.state.term if is_term_bound else None
         if term is not None:
-            self.context.record_term_bound_proposal(data, term)
+            self.context.record_term_bound_proposal(payload(data), term)
         cancel_after = timeout + GRACE
         if not must_succeed and self.random.random() < 0.05:
             cancel_after = self.random.uniform(0, 0.2)
@@ -280,7 +281,7 @@ class WorkloadClient(Actor):
             await self._call_client(call, lambda client: client.query(query))
 
     async def _call_client(
-        self, call: Call, begin: Callable[[RaftServiceClient], Awaitable[bytes]]
+        self, call: Call, begin: Callable[[RaftServiceClient], Awaitable[Any]]
     ) -> None:
         """Record the result of `begin`, called with a client outside of the cluster."""
         context, timeout = self.context, 3.0

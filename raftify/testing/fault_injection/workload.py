@@ -16,7 +16,7 @@ class Workload(ABC):
     """Defines the state machine, the operations of the clients, and the models of their results.
 
     An operation can be any value that the `Model` of its history accepts as input. Clients propose
-    a write as the bytes that `encode` returns. A read inspects a state machine in `Raft.read`.
+    a write as the entry that `encode` returns. A read inspects a state machine in `Raft.read`.
     """
 
     #: Some nodes reject larger proposals, which tests this limit. Most proposals must be smaller.
@@ -39,18 +39,18 @@ class Workload(ABC):
         """Return a random read operation, or None if the workload has no reads."""
 
     @abstractmethod
-    def encode(self, operation: Any, number: int) -> bytes:
-        """Return the proposal for `operation`. Clients also propose some of the reads."""
+    def encode(self, operation: Any, number: int) -> Any:
+        """Return the entry or the bytes for `operation`. Clients also propose some of the reads."""
 
-    @abstractmethod
-    def decode(self, operation: Any, result: bytes) -> Any:
-        """Return the result of `apply` or `query` for `operation` in the form of the model."""
+    def decode(self, operation: Any, result: Any) -> Any:
+        """Return the result of `apply` or `query` in the form of the model, by default as it is."""
+        return result
 
     @abstractmethod
     def read(self, machine: AbstractStateMachine, operation: Any) -> Any:
         """Return the result of the read `operation` from the current state of `machine`."""
 
-    def encode_query(self, operation: Any) -> bytes | None:
+    def encode_query(self, operation: Any) -> Any:
         """Return the argument of `query` for the read `operation`.
 
         Returns None, the default, if the state machine has no `query`.

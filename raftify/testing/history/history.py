@@ -181,7 +181,7 @@ def check_hashable(value: Any, source: Any) -> None:
     except TypeError:
         raise TypeError(
             f"{value!r} of {source!r} is not hashable; use tuples instead of lists, frozensets "
-            "instead of sets, and tuples of pairs instead of dicts"
+            "instead of sets, tuples of pairs instead of dicts, and `frozen=True` for a dataclass"
         ) from None
 
 

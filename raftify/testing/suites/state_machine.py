@@ -9,17 +9,22 @@ import subprocess
 import sys
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from functools import cached_property
 from io import BytesIO
-from typing import cast
+from typing import Any, cast
 
+from raftify.client.payloads import payload
 from raftify.concurrency.subprocesses import class_reference, subprocess_environment
 from raftify.errors import RejectEntry
 from raftify.sessions import Rejection
 from raftify.state_machine import (
+    AbstractLogEntry,
     AbstractStateMachine,
     StreamingStateMachine,
     has_default_encode,
 )
+from raftify.typed import EntryClasses, query_in_bytes, result_codec
 
 try:
     import pytest
@@ -46,11 +51,11 @@ class StateMachineSuite:
             def make(self) -> Counter:
                 return Counter()
 
-            def entries(self) -> Sequence[bytes]:
-                return [b"add 1", b"add 2", b"not a command"]
+            def entries(self) -> Sequence[Add]:
+                return [Add(1), Add(2), Add(-100)]
 
     The tests check that `apply` is deterministic, also in another process with another clock, and
-    that snapshots contain the complete state.
+    that snapshots contain the complete state. They call `apply` inside a block of `batch`.
     """
 
     def make(self) -> AbstractStateMachine:
@@ -59,7 +64,7 @@ class StateMachineSuite:
             f"implement {type(self).__name__}.make: it returns a new, empty state machine"
         )
 
-    def entries(self) -> Sequence[bytes]:
+    def entries(self) -> Sequence[AbstractLogEntry[Any] | bytes]:
         """Return entries that cause every kind of state change and every kind of result.
 
         Include entries that `apply` rejects. The tests take a snapshot after each entry, so a
@@ -69,7 +74,7 @@ class StateMachineSuite:
             f"implement {type(self).__name__}.entries: it returns the entries to apply"
         )
 
-    def queries(self) -> Sequence[bytes]:
+    def queries(self) -> Sequence[AbstractLogEntry[Any] | bytes]:
         """Return arguments for `query`, if the state machine implements it."""
         return ()
 
@@ -81,44 +86,75 @@ class StateMachineSuite:
         """
         return _snapshot(machine) if has_default_encode(machine) else machine.encode()
 
+    @cached_property
+    def _entries(self) -> list[bytes]:
+        """The encoded `entries`. They are created once, because a field can contain the time."""
+        return [payload(entry) for entry in self.entries()]
+
     def test_apply_is_deterministic(self) -> None:
         first, second = self.make(), self.make()
-        assert apply_all(first, self.entries()) == apply_all(second, self.entries())
+        assert apply_all(first, self._entries) == apply_all(second, self._entries)
         assert self.state_of(first) == self.state_of(second)
 
     @pytest.mark.parametrize(("hash_seed", "clock"), _OTHER_PROCESSES)
     def test_apply_is_deterministic_in_another_process(self, hash_seed: str, clock: float) -> None:
         """The replicas run in different processes. They share only the log."""
         machine = self.make()
-        expected = [*apply_all(machine, self.entries()), self.state_of(machine), digest_of(machine)]
+        expected = [*apply_all(machine, self._entries), self.state_of(machine), digest_of(machine)]
         assert self._replay(hash_seed, clock) == expected, (
             "the same entries gave other results or another state in another process, which has "
             "another clock and other string hashes. Possible causes: the clock (`time.time`, "
             "`datetime.now`), the order of a set, random numbers, `id()`, or local settings"
         )
 
-    def test_apply_returns_bytes(self) -> None:
-        results: list[object] = [*apply_all(self.make(), self.entries())]
+    def test_results_have_the_declared_type(self) -> None:
+        results: list[object] = [*apply_all(self.make(), self._entries)]
         assert [result for result in results if not isinstance(result, bytes)] == []
 
     def test_a_rejected_entry_does_not_change_the_state(self) -> None:
         machine = self.make()
-        for entry in self.entries():
+        for entry in self._entries:
             before = self.state_of(machine)
             if isinstance(apply_all(machine, [entry])[0], Rejection):
                 assert self.state_of(machine) == before, entry
+
+    def test_the_blocks_of_batch_do_not_change_the_effect(self) -> None:
+        """Each member divides the log into other blocks. A block can also be empty."""
+        whole = self.make()
+        expected = apply_all(whole, self._entries)
+        for has_empty_blocks in (False, True):
+            machine = self.make()
+            results = []
+            for entry in self._entries:
+                if has_empty_blocks:
+                    apply_all(machine, [])
+                results += apply_all(machine, [entry])
+            assert results == expected
+            assert self.state_of(machine) == self.state_of(whole)
+
+    def test_applied_index_is_stored_with_each_block(self) -> None:
+        """With a lower index, a restart applies an entry twice. A higher one skips an entry."""
+        machine = self.make()
+        if machine.applied_index() is None:
+            return
+        for entry in self._entries:
+            if not isinstance(apply_all(machine, [entry])[0], Rejection):
+                assert machine.applied_index() == machine.entry_index, (
+                    "`apply` or `batch` must store `entry_index` after the entry, and "
+                    "`applied_index` must read the stored value"
+                )
 
     def test_entries_change_the_state(self) -> None:
         """Checks `entries`: if they do not change the state, the other tests cannot fail."""
         machine = self.make()
         before = self.state_of(machine)
-        assert len(self.entries()) >= 2
-        apply_all(machine, self.entries())
+        assert len(self._entries) >= 2
+        apply_all(machine, self._entries)
         assert self.state_of(machine) != before
 
     def test_restore_reproduces_the_state(self) -> None:
         machine = self.make()
-        for entry in (None, *self.entries()):
+        for entry in (None, *self._entries):
             if entry is not None:
                 apply_all(machine, [entry])
             copy = self.make()
@@ -127,7 +163,7 @@ class StateMachineSuite:
 
     def test_later_entries_have_the_same_effect_after_restore(self) -> None:
         """The snapshot must also contain state that `encode` and earlier results do not show."""
-        entries = self.entries()
+        entries = self._entries
         expected = self.make()
         results = apply_all(expected, entries)
         machine = self.make()
@@ -140,14 +176,14 @@ class StateMachineSuite:
 
     def test_snapshot_does_not_change_the_state(self) -> None:
         machine, other = self.make(), self.make()
-        for entry in self.entries():
+        for entry in self._entries:
             assert apply_all(machine, [entry]) == apply_all(other, [entry])
             _snapshot(machine)
             assert self.state_of(machine) == self.state_of(other)
 
     def test_later_entries_do_not_change_a_snapshot(self) -> None:
         """A node applies entries before it calls the function that `write_snapshot` returns."""
-        entries = self.entries()
+        entries = self._entries
         for done in range(len(entries)):
             machine = self.make()
             apply_all(machine, entries[:done])
@@ -163,7 +199,7 @@ class StateMachineSuite:
 
     def test_restore_replaces_the_whole_state(self) -> None:
         """A follower can receive a snapshot when it already has a state."""
-        entries = self.entries()
+        entries = self._entries
         early, late = self.make(), self.make()
         apply_all(early, entries[:1])
         apply_all(late, entries)
@@ -177,7 +213,7 @@ class StateMachineSuite:
         default = vars(AbstractStateMachine)["decode"]
         if has_default_encode(machine) and inspect.getattr_static(machine, "decode") is default:
             return  # both are optional, and the tests of `restore` cover their defaults
-        for entry in (None, *self.entries()):
+        for entry in (None, *self._entries):
             if entry is not None:
                 apply_all(machine, [entry])
             copy = type(machine).decode(machine.encode())
@@ -186,11 +222,11 @@ class StateMachineSuite:
 
     def test_query_does_not_change_the_state(self) -> None:
         machine, other = self.make(), self.make()
-        for entry in self.entries():
-            for query in self.queries():
-                first = _run(machine.query(query))
+        for entry in self._entries:
+            for query in map(payload, self.queries()):
+                first = _run(query_in_bytes(machine)(query))
                 assert isinstance(first, bytes)
-                assert _run(machine.query(query)) == first
+                assert _run(query_in_bytes(machine)(query)) == first
             assert apply_all(machine, [entry]) == apply_all(other, [entry])
             assert self.state_of(machine) == self.state_of(other)
 
@@ -200,7 +236,7 @@ class StateMachineSuite:
         if not isinstance(machine, StreamingStateMachine):
             return
         assert isinstance(copy, StreamingStateMachine)
-        apply_all(machine, self.entries())
+        apply_all(machine, self._entries)
         copy.read_snapshot(_ShortReads(machine.snapshot()))
         assert self.state_of(copy) == self.state_of(machine)
 
@@ -210,7 +246,7 @@ class StateMachineSuite:
         if not digest_of(machine):
             return
         digests = {self.state_of(machine): digest_of(machine)}
-        for entry in self.entries():
+        for entry in self._entries:
             apply_all(machine, [entry])
             digest = digest_of(machine)
             assert digests.setdefault(self.state_of(machine), digest) == digest
@@ -223,7 +259,7 @@ class StateMachineSuite:
         task = {
             "suite": class_reference(type(self)),
             "clock": clock,
-            "entries": [b64encode(entry).decode() for entry in self.entries()],
+            "entries": [b64encode(entry).decode() for entry in self._entries],
         }
         module = "raftify.testing.suites.state_machine_replay"
         done = subprocess.run(  # noqa: S603 - runs this package
@@ -239,28 +275,48 @@ class StateMachineSuite:
 
 
 def apply_all(machine: AbstractStateMachine, entries: Sequence[bytes]) -> list[bytes]:
-    """Apply `entries` in order. Return the results."""
+    """Apply `entries` in order, in one block of `batch`. Return the encoded results."""
     results: list[bytes] = []
-    for entry in entries:
-        if not _is_decodable(machine, entry):
-            results.append(Rejection.of(RejectEntry("the leader cannot decode the proposal")))
-            continue
-        machine.entry_index += 1
-        try:
-            results.append(cast("bytes", _run(machine.apply(entry))))
-        except RejectEntry as error:
-            results.append(Rejection.of(error))
+
+    async def run_block() -> None:
+        async with AsyncExitStack() as stack:
+            block = machine.batch()
+            if isinstance(block, AbstractAsyncContextManager):
+                await stack.enter_async_context(block)
+            else:
+                stack.enter_context(block)
+            for entry in entries:
+                results.append(await _apply(machine, entry))  # noqa: PERF401 - see the assertion
+
+    if inspect.iscoroutinefunction(machine.apply):
+        asyncio.run(run_block())
+    else:
+        # A plain `apply` must not see an event loop, as on a node. Django would refuse its queries.
+        next(run_block().__await__(), None)
+    assert len(results) == len(entries), "`batch` has suppressed an exception of `apply`"
     return results
 
 
-def _is_decodable(machine: AbstractStateMachine, entry: bytes) -> bool:
-    """Return False if a leader would keep `entry` away from `apply`."""
+async def _apply(machine: AbstractStateMachine, data: bytes) -> Any:
+    """Return the encoded result of one entry, or a text if the result has a wrong type."""
+    entry: object = data
+    if machine.entry_type is not None:
+        classes = EntryClasses(machine.entry_type)
+        try:
+            entry = classes.decode(classes.admit(data, {}))
+        except Exception:  # noqa: BLE001 - as on the leader
+            return Rejection.of(RejectEntry("the leader cannot decode the proposal"))
+    machine.entry_index += 1
     try:
-        if machine.entry_type is not None:
-            machine.entry_type.decode(entry)
-    except Exception:  # noqa: BLE001 - as on the leader
-        return False
-    return True
+        result = machine.apply(entry)
+        if inspect.iscoroutinefunction(machine.apply):
+            result = await result
+    except RejectEntry as error:
+        return Rejection.of(error)
+    try:
+        return result if machine.entry_type is None else result_codec(entry).encode(result)
+    except Exception as error:  # noqa: BLE001 - one test reports it
+        return f"the result of {entry} does not have the declared type: {error}"
 
 
 def digest_of(machine: AbstractStateMachine) -> bytes:

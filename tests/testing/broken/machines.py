@@ -117,7 +117,7 @@ class KeepsWordsInASet(Words):
 class AnswersInText(Words):
     """`apply` returns `str` instead of `bytes`."""
 
-    caught_by = "test_apply_returns_bytes"
+    caught_by = "test_results_have_the_declared_type"
 
     def apply(self, data: bytes) -> bytes:
         return super().apply(data).decode()  # type: ignore[return-value]
