@@ -1188,9 +1188,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         A stopped node returns its last report. `as_dict()` converts the result for JSON.
 
         Args:
-            decoder: the class of the program's log entries, or a function from bytes to an object
-                with a readable `str`. Each proposal then has its `text`, or the decoder's
-                exception as `decode_error`.
+            decoder: the `entry_type` of the program, or a function from bytes to an object with a
+                readable `str`. Each proposal then has its `text`, or the decoder's exception in
+                `decode_error`.
 
         Raises:
             ConfigError: `decoder` is neither.

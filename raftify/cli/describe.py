@@ -20,7 +20,7 @@ from raftify.cli.describe_directory import (
     describe_logs,
     describe_metadata,
 )
-from raftify.cli.format import Decoders, import_callable, preview
+from raftify.cli.format import Decoders, import_callable, import_name, preview
 from raftify.cli.options import (
     Commands,
     add_address,
@@ -95,6 +95,11 @@ def _add_logs(group: Commands) -> None:
         "--to", dest="last", type=log_index, metavar="INDEX", help="index of the last entry"
     )
     _add_decoder(logs)
+    logs.add_argument(
+        "--machine",
+        metavar="MODULE:NAME",
+        help="decode the entries with the `entry_type` of this state machine class",
+    )
     count = logs.add_mutually_exclusive_group()
     count.add_argument("--limit", type=log_index, metavar="N", help="show only the first N entries")
     count.add_argument("--tail", type=log_index, metavar="N", help="show only the last N entries")
@@ -136,7 +141,7 @@ def _add_decoder(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--decoder",
         metavar="MODULE:NAME",
-        help="decode the entries with this log entry class or function, for example "
+        help="decode the entries with this log entry class, union or function, for example "
         "myapp.store:SetCommand",
     )
 
@@ -173,7 +178,7 @@ def _decoders(arguments: argparse.Namespace, defaults: Decoders) -> Decoders:
     """Return the decoders of `--decoder` and `--machine`; without an option, that in `defaults`."""
     decoder, machine = defaults.decoder, defaults.machine
     if getattr(arguments, "decoder", None) is not None:
-        decoder = import_callable(arguments.decoder)
+        decoder = import_name(arguments.decoder)
     if getattr(arguments, "machine", None) is not None:
         machine = import_callable(arguments.machine)
     return Decoders(decoder, machine)

@@ -88,6 +88,9 @@ class _Key(NamedTuple):
 
     def describe_end(self) -> str:
         """Return the log line for the end of the problem."""
+        if self.kind is ProblemKind.MIXED_RELEASES:
+            # The warning also ends with the leadership, so the rollout can be incomplete.
+            return "this node no longer warns of mixed releases"
         if self.kind is ProblemKind.SILENT_MEMBER:
             subject = f"node {self.node_id}"
         elif self.is_degradation:

@@ -20,6 +20,8 @@ import contextlib
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from hashlib import sha256
+from types import UnionType
 from typing import Any, Final, TypeAlias, cast
 
 from raftify.config.protection import security_of
@@ -37,6 +39,7 @@ from raftify.peers import Membership, fingerprint, label_of
 from raftify.sessions import without_header
 from raftify.state_machine import AbstractLogEntry, AbstractStateMachine
 from raftify.storage.interface import StableStorage
+from raftify.typed import EntryType, entry_decoder
 from raftify.version import VERSION
 from raftify.wire.records import SnapshotDescriptor
 from raftify.wire.report import (
@@ -49,8 +52,8 @@ from raftify.wire.report import (
     metrics_fields,
 )
 
-#: A program's class of log entries, or a function from bytes to an object with a readable `str`.
-EntryDecoder: TypeAlias = type[AbstractLogEntry] | Callable[[bytes], object]
+#: A program's `entry_type`, or a function from bytes to an object with a readable `str`.
+EntryDecoder: TypeAlias = EntryType | Callable[[bytes], object]
 
 #: Number of entries at the end of the log that are shown.
 LAST_ENTRIES: Final = 5
@@ -77,6 +80,8 @@ def node_report(
     snapshot = context.storage.latest_snapshot()
     log_bytes, available_bytes = quota.usage() if quota.is_enabled else (None, None)
     ports = context.transport.listen_addresses
+    # `state.entry_schemas` is empty during a pause, when an operator needs the hash most.
+    schemas = state.entry_classes.schemas if state.entry_classes else b""
     return NodeReport(
         **metrics_fields(replace(metrics, membership=metrics.membership.redacted())),
         cluster_fingerprint=fingerprint(state.cluster_uid),
@@ -84,6 +89,7 @@ def node_report(
         security=security_of(context.config, [state.address, *ports]) if ports else "",
         address=state.address,
         state_machine=type(state.state_machine).__name__,
+        entry_classes_hash=sha256(schemas).hexdigest()[:8] if schemas else "",
         waiting_for=state.waiting_for,
         is_waiting_for_leader=state.is_waiting_for_leader,
         election_elapsed=status.election_elapsed,
@@ -216,13 +222,15 @@ def as_decoder(decoder: EntryDecoder) -> Callable[[bytes], object]:
     """Return `decoder` as a function.
 
     Raises:
-        ConfigError: `decoder` is neither a class of log entries nor callable.
+        ConfigError: `decoder` is no class of log entries, no union, and not callable.
     """
+    if isinstance(decoder, UnionType):
+        return entry_decoder(decoder)
     if isinstance(decoder, type) and issubclass(decoder, AbstractLogEntry):
         return decoder.decode
     if not callable(decoder):
         raise ConfigError(
-            f"decoder must be a class of log entries or a function, not {decoder!r:.60}"
+            f"decoder must be a class of log entries, a union or a function, not {decoder!r:.60}"
         )
     return cast("Callable[[bytes], object]", decoder)
 

@@ -249,6 +249,8 @@ class NodeReport(Metrics):
         security: what protects its port: "secret", "tls", "loopback" (only programs of its machine
             reach it), or "insecure" (nothing). Empty if its transport has no port.
         state_machine: the name of its class.
+        entry_classes_hash: equal on members whose `entry_type` has the same classes and fields.
+            Empty without `entry_type`, and for a hand-written `decode`.
         has_digest: the state machine implements `digest`, so members can compare their states.
         lacks_isolation: see `ExtensionAttributes`.
         waiting_for: what a node without a leader waits for.
@@ -330,6 +332,7 @@ class NodeReport(Metrics):
     errors: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     is_diverged: bool = False
     has_digest: bool = True
+    entry_classes_hash: str = ""
     lacks_isolation: bool = False
     state_differences: int = 0
     last_backup_time: float = 0.0

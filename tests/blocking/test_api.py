@@ -28,6 +28,7 @@ from raftify.errors import ConfigError, NodeStopped, StateMachineError, StorageL
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from scripts.generate import blocking_stub
 from tests.support.ports import free_address
+from tests.support.typed_counter import Add, GetTotal, Reset, Total, TypedCounter
 
 pytestmark = pytest.mark.real
 
@@ -289,3 +290,18 @@ def test_the_stop_continues_after_ctrl_c(options: Any) -> None:
     interrupted.set()
     loop_thread._PROCESS.end_blocks()
     assert raft.metrics().running_state is raftify.RunningState.STOPPED
+
+
+def test_typed_entries_and_queries_return_values(options: dict[str, Any]) -> None:
+    with (
+        blocking.Raft.open(TypedCounter(), **options) as raft,
+        blocking.create_client(options["address"]) as client,
+    ):
+        assert assert_type(raft.propose(Add(2)), Total) == Total(2)
+        assert raft.propose_many([Add(1), Add(1)]) == [Total(3), Total(4)]
+        assert assert_type(client.session().propose(Add(1)), Total) == Total(5)
+        assert assert_type(client.query(GetTotal()), Total) == Total(5)
+        assert client.propose(Reset()) is None
+        assert raft.query(GetTotal()) == Total(0)
+        last = raft.inspect(decoder=Add | Reset).last_entries[-1]
+        assert last.text == str(Reset())

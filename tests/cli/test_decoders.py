@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -22,6 +23,7 @@ from tests.cli import sample_program
 from tests.cli.log_directories import create_store
 from tests.cli.sample_program import TextCommand, TextStore
 from tests.support.forked_python import PYTHON
+from tests.support.typed_counter import Add, Reset, TypedCounter
 
 Capture = pytest.CaptureFixture[str]
 
@@ -161,7 +163,7 @@ def test_no_state_machine_without_snapshot_or_decoder(
             "cannot import tests.cli.no_such: ModuleNotFoundError",
         ),
         (f"{MODULE}:NoSuch", f"module {MODULE} has no NoSuch"),
-        (f"{MODULE}:NOT_CALLABLE", "must be a class or a function, not int"),
+        (f"{MODULE}:NOT_CALLABLE", "must be a class"),
     ],
 )
 def test_invalid_decoder_names(text_log: Path, capsys: Capture, name: str, message: str) -> None:
@@ -236,3 +238,21 @@ def test_cli_of_memstore(tmp_path: Path) -> None:
     metadata = run_program("examples.memstore.cli", "describe", "metadata", log)
     assert "HashStore(2 keys)" in metadata
     assert "usage: memstore-cli" in run_program("examples.memstore.cli", "--help")
+
+
+@pytest.mark.parametrize(
+    ("options", "defaults"),
+    [
+        (["--decoder", "tests.support.typed_counter:Entry"], {}),
+        (["--machine", "tests.support.typed_counter:TypedCounter"], {}),
+        ([], {"decoder": Add | Reset}),
+        ([], {"machine": TypedCounter}),
+    ],
+)
+def test_a_union_decodes_the_log(
+    tmp_path: Path, capsys: Capture, options: list[str], defaults: dict[str, Any]
+) -> None:
+    log = make_log(tmp_path / "log", Add(2).encode(), Reset().encode())
+    code, lines, _ = run(capsys, "logs", log, *options, **defaults)
+    assert code == EXIT_OK
+    assert data_column(lines) == [str(Add(2)), str(Reset())]

@@ -438,3 +438,18 @@ async def test_a_wait_gives_no_advice_for_a_member_that_catches_up(
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     await _wait(poller_of(observe(report(2, applied=8)), observe()), math.inf)
     assert capsys.readouterr().err == "waiting: n:2 (node 2) is catching up\n"
+
+
+@pytest.mark.parametrize(("last", "is_complete"), [("new1", True), ("old1", False), (None, False)])
+def test_a_rollout_is_complete_when_all_members_answer_with_one_hash(
+    last: str | None, is_complete: bool
+) -> None:
+    observed = observe(*(report(i, entry_classes_hash="new1") for i in (1, 2)))
+    observed.record("n:3", report(3, entry_classes_hash=last) if last else REFUSED, 0)
+    status = observed.status(0)
+    assert [line.label for line in status.further_lines()] == ["release"] * is_complete
+    output = io.StringIO()
+    show_status(Console(file=output), status)
+    assert output.getvalue().count("new1") == (1 if is_complete else 2)
+    if last:
+        assert _reason_to_wait(status) is None
