@@ -23,8 +23,8 @@ import logging
 import shutil
 import sqlite3
 import weakref
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
@@ -56,17 +56,15 @@ RETURNING value
 """
 
 
-class Command(AbstractLogEntry):
-    """The base class of all log entries. Its `decode` returns an instance of a subclass."""
-
-
 @dataclass
-class Increment(Command):
+class Increment(AbstractLogEntry[int]):
+    """Add 1 to a counter. The result is its new value."""
+
     name: str
 
 
 @dataclass
-class Delete(Command):
+class Delete(AbstractLogEntry[None]):
     name: str
 
 
@@ -74,7 +72,7 @@ class SqliteCounters(StreamingStateMachine):
     """Counters in the database `path`."""
 
     # The leader refuses all other proposals, so `apply` receives only valid commands.
-    entry_type = Command
+    entry_type = Increment | Delete
 
     def __init__(self, path: Path | str) -> None:
         self._path = path
@@ -90,20 +88,21 @@ class SqliteCounters(StreamingStateMachine):
         self._database.execute("PRAGMA synchronous = NORMAL")
         self._database.executescript(_TABLES)
 
-    def apply(self, data: bytes) -> bytes:
-        """Apply a command. Return the new value of its counter."""
-        value = 0
-        with self._database:  # one transaction
-            match Command.decode(data):
-                case Increment(name):
-                    [(value,)] = self._database.execute(_INCREMENT, (name,)).fetchall()
-                case Delete(name):
-                    self._database.execute("DELETE FROM counters WHERE name = ?", (name,))
-            self._store_index()
-        return str(value).encode()
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Surround consecutive calls of `apply` with one transaction, which stores their index."""
+        with self._database:
+            yield
+            self._database.execute("REPLACE INTO applied VALUES (1, ?)", (self.entry_index,))
 
-    def _store_index(self) -> None:
-        self._database.execute("REPLACE INTO applied VALUES (1, ?)", (self.entry_index,))
+    def apply(self, entry: Increment | Delete) -> int | None:
+        match entry:
+            case Increment(name):
+                [(value,)] = self._database.execute(_INCREMENT, (name,)).fetchall()
+                return int(value)
+            case Delete(name):
+                self._database.execute("DELETE FROM counters WHERE name = ?", (name,))
+                return None
 
     def applied_index(self) -> int:
         row = self._database.execute("SELECT entry_index FROM applied").fetchone()
@@ -165,7 +164,7 @@ def create_app(raft: Raft[SqliteCounters], timer_seconds: float) -> FastAPI:
             await asyncio.sleep(timer_seconds)
             # With `term`, a deposed leader cannot add a tick through the new leader.
             ticks = await raft.propose(Increment("ticks"), term=term)
-            logger.info("timer tick %d", int(ticks))
+            logger.info("timer tick %d", ticks)
 
     @asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncIterator[None]:
@@ -183,7 +182,7 @@ def create_app(raft: Raft[SqliteCounters], timer_seconds: float) -> FastAPI:
 
     @app.post("/counters/{name}")
     async def increment(name: str) -> int:
-        return int(await raft.propose(Increment(name)))
+        return await raft.propose(Increment(name))
 
     @app.delete("/counters/{name}")
     async def delete(name: str) -> None:

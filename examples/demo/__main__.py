@@ -17,6 +17,7 @@ from pathlib import Path
 from rich.console import Console
 
 from examples.demo.checks import Check, check_writes
+from examples.demo.node import Write
 from examples.demo.report import show_checks, show_nodes, show_throughput
 from examples.demo.writers import History, Writers
 from examples.support.children import ChildFailed, Children
@@ -74,7 +75,7 @@ class Demo:
             count = await node.call("propose", write_id)
             self.show_write(f"node {node_id}: raft.propose", write_id, count)
         async with create_client(self.cluster.addresses[3]) as client:
-            count = int(await client.propose(b"remote-1"))
+            count = await client.propose(Write("remote-1"))
         self.show_write("client: client.propose", "remote-1", count)
         # The chart shows only the writes of the next step.
         self.history.acknowledged_at.clear()

@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 
 from examples.support.children import serve_commands
 from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, run_node
-from raftify import AbstractStateMachine, Config, Raft
+from raftify import AbstractLogEntry, AbstractStateMachine, Config, Raft
 
 #: With a tick of 50 ms, a new leader is elected 0.5 to 1 s after the failure of the old one.
 TICK_SECONDS = 0.05
 
 
+@dataclass(frozen=True)
+class Write(AbstractLogEntry[int]):
+    """A write with a unique id. The result says how often it has been applied."""
+
+    id: str
+
+
 class WriteCounter(AbstractStateMachine):
     """Counts how often each write was applied, to detect lost and repeated writes."""
+
+    entry_type = Write
 
     def __init__(self) -> None:
         self.counts: dict[str, int] = {}
 
-    async def apply(self, data: bytes) -> bytes:
-        """Count the write with the id `data`. Return how often it has been applied."""
-        write_id = data.decode(errors="replace")
-        self.counts[write_id] = self.counts.get(write_id, 0) + 1
-        return str(self.counts[write_id]).encode()
+    async def apply(self, entry: Write) -> int:
+        self.counts[entry.id] = self.counts.get(entry.id, 0) + 1
+        return self.counts[entry.id]
 
     def snapshot(self) -> bytes:
         return json.dumps(self.counts).encode()
@@ -42,7 +50,7 @@ async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
             return {**raft.inspect().as_dict(), "writes": len(raft.state_machine().counts)}
 
         async def propose(write_id: str) -> int:
-            return int(await raft.propose(write_id.encode()))
+            return await raft.propose(Write(write_id))
 
         async def counts() -> dict[str, int]:
             # Linearizable: the result includes all writes acknowledged before the call.

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from dataclasses import dataclass, field
 
+from examples.demo.node import Write
 from raftify import RaftServiceClient, create_client
 from raftify.errors import OutcomeUnknown, RaftifyError
 
@@ -76,13 +77,13 @@ class Writers:
     async def _write(self, client: RaftServiceClient, write_id: str) -> bool:
         """Write once and record the result. Return False if the write had no effect."""
         try:
-            result = await client.propose(write_id.encode(), timeout=WRITE_TIMEOUT_SECONDS)
+            result = await client.propose(Write(write_id), timeout=WRITE_TIMEOUT_SECONDS)
         except OutcomeUnknown:
             self._history.unknown.append(write_id)
             return True
         except RaftifyError:
             return False
-        self._history.acknowledge(write_id, int(result), asyncio.get_running_loop().time())
+        self._history.acknowledge(write_id, result, asyncio.get_running_loop().time())
         async with self._acknowledged:
             self._acknowledged.notify_all()
         return True

@@ -1,49 +1,32 @@
-"""The log entries of the key-value store, encoded as JSON."""
+"""The log entries of the key-value store, and their form in HTTP requests."""
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
-from typing import Any, Final, Self
+from typing import Any, Final, Literal, Self
 
 from raftify import AbstractLogEntry
 
 #: The writes and their fields. All fields are strings.
 FIELDS: Final = {"Set": ("key", "value"), "Append": ("key", "value"), "Delete": ("key",)}
 
+#: `{"value": ...}`, `{"session": ...}` or `{"error": ..., "message": ...}`.
+Result = dict[str, str | int | None]
+
 
 @dataclass(frozen=True, slots=True)
-class Command(AbstractLogEntry):
+class Command(AbstractLogEntry[Result]):
     """A log entry: a write, or "Open", which opens a session.
 
     `session` and `seq` are optional. If they are set, the write is applied only once, even if it is
     proposed several times.
     """
 
-    kind: str
+    kind: Literal["Set", "Append", "Delete", "Open"]
     key: str = ""
     value: str = ""
     session: int = 0
     seq: int = 0
-
-    def encode(self) -> bytes:
-        command: dict[str, object] = {
-            self.kind: {name: getattr(self, name) for name in FIELDS.get(self.kind, ())}
-        }
-        if self.session:
-            command |= {"session": self.session, "seq": self.seq}
-        return json.dumps(command, ensure_ascii=False, separators=(",", ":")).encode()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Self:
-        """Decode a log entry. Raise ValueError if it is invalid."""
-        try:
-            command = json.loads(data, object_pairs_hook=_unique_fields)
-        except RecursionError:
-            raise ValueError("the command is nested too deeply") from None
-        if command == {"Open": {}}:
-            return cls("Open")
-        return cls.from_json(command)
 
     @classmethod
     def from_json(cls, write: Any) -> Self:
@@ -75,14 +58,6 @@ class Command(AbstractLogEntry):
         for name in names:
             check_text(values[name], name)
         return cls(kind, session=session, seq=seq, **values)
-
-
-def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Reject repeated fields. They could hide a value that only some nodes can parse."""
-    fields = dict(pairs)
-    if len(fields) < len(pairs):
-        raise ValueError("a field occurs twice")
-    return fields
 
 
 def check_text(value: object, name: str) -> str:

@@ -10,9 +10,9 @@ cannot recognize a write that an HTTP client sends a second time, because that i
 from __future__ import annotations
 
 import json
-from typing import Any, Final
+from typing import Final
 
-from examples.kvstore.commands import Command
+from examples.kvstore.commands import Command, Result
 from raftify import AbstractStateMachine
 
 #: If there are more sessions, the least recently used one expires.
@@ -24,15 +24,16 @@ MAX_VALUE_CHARS: Final = 1 << 20
 class KvStore(AbstractStateMachine):
     """A replicated dictionary.
 
-    `apply` returns JSON: `{"value": ...}`, `{"session": ...}` or `{"error": ..., "message": ...}`.
-    It is a coroutine, so it runs on the event loop. A plain function would run on a thread, which
-    takes longer for each entry.
+    `apply` is a coroutine, so it runs on the event loop. A plain function would run on a thread,
+    which takes longer for each entry.
     """
+
+    entry_type = Command
 
     def __init__(self) -> None:
         self._values: dict[str, str] = {}
         #: The number and the result of the last write of each session, least recently used first.
-        self._sessions: dict[int, tuple[int, bytes]] = {}
+        self._sessions: dict[int, tuple[int, Result]] = {}
         self._last_session = 0
 
     def get(self, key: str) -> str | None:
@@ -41,26 +42,21 @@ class KvStore(AbstractStateMachine):
     def __repr__(self) -> str:
         return f"KvStore({len(self._values)} keys, {len(self._sessions)} sessions)"
 
-    async def apply(self, data: bytes) -> bytes:
-        try:
-            command = Command.decode(data)
-        except ValueError:
-            # A client can propose any bytes. The text of the error can differ between nodes.
-            return _error("BadCommand", "the entry is not a valid command")
+    async def apply(self, command: Command) -> Result:
         if command.kind == "Open":
             return self._open_session()
         if not command.session:
             return self._write(command)
         return self._write_once(command)
 
-    def _open_session(self) -> bytes:
+    def _open_session(self) -> Result:
         self._last_session += 1
-        self._sessions[self._last_session] = (0, b"")
+        self._sessions[self._last_session] = (0, {})
         if len(self._sessions) > MAX_SESSIONS:
             del self._sessions[next(iter(self._sessions))]
-        return _json({"session": self._last_session})
+        return {"session": self._last_session}
 
-    def _write_once(self, command: Command) -> bytes:
+    def _write_once(self, command: Command) -> Result:
         """Apply a write of a session. If it repeats the last write, only return the old result."""
         last_write = self._sessions.pop(command.session, None)
         if last_write is None:
@@ -81,34 +77,31 @@ class KvStore(AbstractStateMachine):
             )
         return result
 
-    def _write(self, command: Command) -> bytes:
+    def _write(self, command: Command) -> Result:
         key, value = command.key, command.value
         if command.kind == "Delete":
-            return _json({"value": self._values.pop(key, None)})
+            return {"value": self._values.pop(key, None)}
         if command.kind == "Append":
             value = self._values.get(key, "") + value
         if len(value) > MAX_VALUE_CHARS:
             return _error("ValueTooLarge", f"a value can have at most {MAX_VALUE_CHARS} characters")
         self._values[key] = value
-        return _json({"value": value})
+        return {"value": value}
 
     # `snapshot` and `restore` are plain functions, so they run on a thread and do not block the
     # event loop. No entry is applied in the meantime.
 
     def snapshot(self) -> bytes:
-        sessions = [[i, seq, result.decode()] for i, (seq, result) in self._sessions.items()]
-        return _json({"values": self._values, "sessions": sessions, "opened": self._last_session})
+        sessions = [[i, seq, result] for i, (seq, result) in self._sessions.items()]
+        state = {"values": self._values, "sessions": sessions, "opened": self._last_session}
+        return json.dumps(state, ensure_ascii=False, separators=(",", ":")).encode()
 
     def restore(self, data: bytes) -> None:
         state = json.loads(data)
         self._values = dict(state["values"])
-        self._sessions = {i: (seq, result.encode()) for i, seq, result in state["sessions"]}
+        self._sessions = {i: (seq, result) for i, seq, result in state["sessions"]}
         self._last_session = state["opened"]
 
 
-def _json(value: Any) -> bytes:
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
-
-
-def _error(kind: str, message: str) -> bytes:
-    return _json({"error": kind, "message": message})
+def _error(kind: str, message: str) -> Result:
+    return {"error": kind, "message": message}

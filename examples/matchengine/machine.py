@@ -1,4 +1,4 @@
-"""The replicated state machine. It decodes commands, and encodes the results of the engine."""
+"""The replicated state machine. It passes commands to the engine, and encodes their results."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from typing import BinaryIO
 
 from examples.matchengine.engine.limits import Limits
 from examples.matchengine.engine.matching import Engine
-from examples.matchengine.engine.orders import decode_command
-from examples.matchengine.engine.results import Reason, Rejected
+from examples.matchengine.engine.orders import Command, EngineEntry
 from examples.matchengine.engine.snapshots import read_engine, write_engine
 from examples.matchengine.queries import handle_query
 from raftify import BinaryWriter, StreamingStateMachine
@@ -20,6 +19,8 @@ class MatchMachine(StreamingStateMachine):
     which takes longer for each entry.
     """
 
+    entry_type = EngineEntry
+
     def __init__(self, limits: Limits | None = None) -> None:
         self.engine = Engine(limits)
 
@@ -30,16 +31,7 @@ class MatchMachine(StreamingStateMachine):
             f"{engine.trades.last} trades, {len(engine.books)} symbols)"
         )
 
-    async def apply(self, data: bytes) -> bytes:
-        return self.execute(data)
-
-    def execute(self, data: bytes) -> bytes:
-        """Execute an encoded command and return the encoded result. Invalid data is rejected."""
-        try:
-            command = decode_command(data)
-        except ValueError as error:
-            # Any client can propose any bytes. An exception would stop every node of the cluster.
-            return Rejected(Reason.BAD_COMMAND, str(error)).encode()
+    async def apply(self, command: Command) -> bytes:
         return self.engine.execute(command).encode()
 
     async def query(self, data: bytes) -> bytes:

@@ -6,7 +6,7 @@ import sys
 
 from raftify.cli.main import main
 
-from .store import HashStore, SetCommand
+from .store import HashStore
 
 if __name__ == "__main__":
-    sys.exit(main(decoder=SetCommand, machine=HashStore, prog="memstore-cli"))
+    sys.exit(main(machine=HashStore, prog="memstore-cli"))

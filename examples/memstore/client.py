@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 
 from raftify import Config, RaftServiceClient, create_client
 
-from .store import SetCommand
+from .store import GetQuery, SetCommand
 
 
 async def main() -> None:
@@ -22,8 +23,8 @@ async def main() -> None:
     async with client:
         if options.value is not None:
             await client.propose(SetCommand(options.key, options.value))
-        value = await client.query(options.key.encode())
-    print(value.decode())
+        value = await client.query(GetQuery(options.key))
+    print(json.dumps(value))
 
 
 if __name__ == "__main__":

@@ -11,24 +11,29 @@ LEADER, FOLLOWERS = "127.0.0.1:7171", ["127.0.0.1:7172", "127.0.0.1:7173"]
 
 
 @dataclass
-class SetCommand(AbstractLogEntry):
+class SetCommand(AbstractLogEntry[str]):  # `str` is the type of the result
     key: str
     value: str
 
 
+@dataclass
+class GetQuery(AbstractLogEntry[str | None]):
+    key: str
+
+
 class HashStore(AbstractStateMachine):
     entry_type = SetCommand  # the leader refuses all other proposals
+    query_type = GetQuery
 
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
 
-    async def apply(self, data: bytes) -> bytes:
-        command = SetCommand.decode(data)
-        self.values[command.key] = command.value
-        return command.value.encode()
+    async def apply(self, entry: SetCommand) -> str:
+        self.values[entry.key] = entry.value
+        return entry.value
 
-    async def query(self, data: bytes) -> bytes:
-        return self.values.get(data.decode(), "").encode()
+    async def query(self, query: GetQuery) -> str | None:
+        return self.values.get(query.key)
 
     async def snapshot(self) -> bytes:
         return json.dumps(self.values).encode()
@@ -50,7 +55,7 @@ async def main() -> None:
             await raft.join_cluster([ticket])
 
         async with create_client(LEADER) as client:  # a RaftServiceClient, for any program
-            print("before:", await client.query(b"fruit"))
+            print("before:", await client.query(GetQuery("fruit")))
             await client.propose(SetCommand("fruit", "pear"))
         await raft.propose(SetCommand("color", "green"))  # on any node
         print("node 3:", await raft.read(lambda store: dict(store.values)))

@@ -101,7 +101,7 @@ async def put_value(request: web.Request) -> web.Response:
 async def set_value(request: web.Request, value: str) -> web.Response:
     command = SetCommand(request.match_info["key"], value)
     result = await request.app[RAFT].propose(command)
-    return web.Response(body=result, content_type="text/plain", charset="utf-8")
+    return web.Response(text=result, content_type="text/plain", charset="utf-8")
 
 
 @routes.get("/leader")

@@ -21,7 +21,8 @@ from examples.memstore.store import HashStore, SetCommand
 from examples.sqlite_counters import SqliteCounters
 from examples.support.children import TOP
 from raftify import AbstractStateMachine, RejectEntry
-from tests.support.entry_types import is_refused
+from raftify.typed import query_in_bytes, result_codec
+from tests.support.entry_types import admitted
 
 VALUES = [
     b"", b"1", b"-1", b"9" * 4300, b"9" * 4300, b"9" * 5000, b"NaN", b"1e999", b"null", b"true",
@@ -30,13 +31,15 @@ VALUES = [
 ]  # fmt: skip
 FORMS = [
     b"%s", b'["a",%s]', b'[%s,"a"]', b"[%s,1]", b"{%s:1}", b"ann %s", b"%s 1",
-    b'{"Set":{"key":%s,"value":"v"}}', b'{"Append":{"key":"k","value":%s}}',
-    b'{"Delete":{"key":"k"},"session":1,"seq":%s}', b'{"Open":%s,"Open":{}}',
+    b'{"Command":{"kind":"Set","key":%s}}', b'{"Command":{"kind":"Append","value":%s}}',
+    b'{"Command":{"kind":"Delete","session":1,"seq":%s}}', b'{"Command":%s,"Command":{}}',
+    b'{"Write":{"id":%s}}', b'{"Append":{"line":%s}}', b'{"SetOffer":{"text":%s}}',
     b'{"SetCommand":{"key":"k","value":%s}}', b'{"Increment":{"name":%s}}',
     b'{"Add":{"amount":%s}}',
 ]  # fmt: skip
 VALID = [
-    b'{"Open":{}}',
+    b'{"Command":{"kind":"Open"}}',
+    b'{"Increment":{}}',
     SetCommand("k", "v").encode(),
     b'{"Increment":{"name":"a"}}',
     CancelOrder("BUY").encode(),
@@ -58,7 +61,7 @@ def documented() -> Iterator[Any]:
         names: dict[str, Any] = {"__name__": __name__}
         text = page.read_text(encoding="utf-8")
         for snippet in re.findall(r"^```python.*?\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
-            for node in ast.parse(snippet).body if "def apply(self, data" in snippet else ():
+            for node in ast.parse(snippet).body if re.search(r"def \w*snapshot", snippet) else ():
                 if isinstance(node, ast.Import | ast.ImportFrom | ast.ClassDef):
                     exec(ast.unparse(node), names)
                 if isinstance(node, ast.ClassDef) and hasattr(names[node.name], "restore"):
@@ -74,10 +77,10 @@ async def result_of(call: Any) -> Any:
 
 
 async def apply(machine: AbstractStateMachine, data: bytes) -> object:
-    if is_refused(machine, data):
+    if (entry := admitted(machine, data)) is None:
         return None
     try:
-        return bytes(await result_of(machine.apply(data)))
+        return result_codec(entry).encode(await result_of(machine.apply(entry)))
     except RejectEntry as error:
         return str(error)
 
@@ -99,7 +102,7 @@ async def test_any_bytes_have_the_same_effect_on_all_replicas(
         for data, result in zip(entries(), results, strict=True):
             assert await apply(second, data) == result
             with suppress(Exception):  # the node converts it to QueryFailed
-                await result_of(second.query(data))
+                await result_of(query_in_bytes(second)(data))
             if isinstance(result, bytes):
                 await apply(accepted, data)
     finally:

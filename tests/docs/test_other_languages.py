@@ -38,7 +38,7 @@ async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
     run_without_raftify(re.findall(r"python (-m grpc_tools.*)", SECTION)[0], tmp_path)
     server, client = re.findall(r"(?s)```python\n(.*?)```", SECTION)
     (tmp_path / "propose.py").write_text(client)
-    names: dict[str, Any] = {"__name__": "server"}
+    names: dict[str, Any] = {"__name__": __name__}
     exec(server, names)
     counter = names["Counter"]
     leader, address = free_address(), free_address()
@@ -59,7 +59,7 @@ async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
 
 def test_the_table_has_the_statuses_of_the_errors() -> None:
     rows = re.findall(r"(?m)^\| (`.*`) \| `([A-Z_]+)` \|", SECTION)
-    assert len(rows) == 6
+    assert len(rows) == 7
     for kinds, status in rows:
         for kind in re.findall(r"\w+", kinds):
             assert status_of(getattr(errors, kind)("")).name == status

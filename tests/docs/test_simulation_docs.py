@@ -23,9 +23,9 @@ def snippets() -> list[str]:
 
 def load_example() -> tuple[Any, Callable[[], None]]:
     """Return the state machine of the page and its test function."""
-    namespace: dict[str, Any] = {}
+    namespace: dict[str, Any] = {"__name__": __name__}
     machine, scenario, *_ = snippets()
-    code = machine + scenario.replace("from test_counter import Counter", "")
+    code = machine + scenario.replace("from test_counter import Add, Counter", "")
     exec(compile(code, PAGE.name, "exec"), namespace)
     return namespace["Counter"], cast("Callable[[], None]", namespace["test_counter"])
 
@@ -60,9 +60,9 @@ def test_the_example_detects_wrong_snapshots(method: str, defect: Callable[..., 
 def test_the_example_explains_nondeterministic_apply() -> None:
     counter, test = load_example()
 
-    def apply(self: Any, data: bytes) -> bytes:
-        self.count += int(data) + os.urandom(1)[0]
-        return str(self.count).encode()
+    def apply(self: Any, entry: Any) -> Any:
+        self.count += entry.amount + os.urandom(1)[0]
+        return self.count
 
     counter.apply = apply
     with pytest.raises(

@@ -19,8 +19,8 @@ def test_a_command_can_be_decoded(command: SetCommand) -> None:
 
 async def test_apply_stores_and_returns_the_value() -> None:
     store = HashStore()
-    assert await store.apply(SetCommand("k", "old").encode()) == b"old"
-    assert await store.apply(SetCommand("k", "new").encode()) == b"new"
+    assert await store.apply(SetCommand("k", "old")) == "old"
+    assert await store.apply(SetCommand("k", "new")) == "new"
     assert store.get("k") == "new"
 
 

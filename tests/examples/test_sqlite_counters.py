@@ -32,9 +32,8 @@ class TestSqliteCounters(StateMachineSuite):
     def make(self) -> SqliteCounters:
         return SqliteCounters(Path(mkdtemp(dir=os.environ.get("TMPDIR")), "counters.sqlite"))
 
-    def entries(self) -> Sequence[bytes]:
-        commands = [Increment("a"), Increment("b"), Increment("a"), Delete("b"), Increment("")]
-        return [command.encode() for command in commands]
+    def entries(self) -> Sequence[Increment | Delete]:
+        return [Increment("a"), Increment("b"), Increment("a"), Delete("b"), Increment("")]
 
 
 @pytest.mark.real
@@ -51,7 +50,7 @@ async def test_each_entry_is_applied_once_after_restarts(tmp_path: Path) -> None
                 {"a": 5 * (start - 1)} if start > 1 else {}
             )
             results = await raft.propose_many([Increment("a")] * 5)
-            assert results[-1] == str(5 * start).encode()
+            assert results[-1] == 5 * start
             if start == 2:
                 await raft.make_snapshot()
 
@@ -77,7 +76,8 @@ async def test_a_lost_database_is_restored(tmp_path: Path) -> None:
 async def test_the_database_of_another_log_is_rejected(tmp_path: Path) -> None:
     counters = SqliteCounters(tmp_path / "counters.sqlite")
     counters.entry_index = 500
-    counters.apply(Increment("a").encode())
+    with counters.batch():
+        counters.apply(Increment("a"))
     address = free_address()
     with pytest.raises(StateMachineError, match=r"up to index 500, but .* Delete the data of"):
         async with Raft.open(

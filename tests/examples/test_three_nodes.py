@@ -21,11 +21,11 @@ def test_the_second_start_continues_with_the_data(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code = re.sub(r"127\.0\.0\.1:717\d", lambda _: free_address(), PROGRAM)
-    for before in (b"", b"pear"):
+    for before in (None, "pear"):
         command = [*PYTHON, "-W", "error", "-c", code]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
-        assert done.stdout == f"before: {before!r}\nnode 3: {{'fruit': 'pear', 'color': 'green'}}\n"
+        assert done.stdout == f"before: {before}\nnode 3: {{'fruit': 'pear', 'color': 'green'}}\n"
     assert main(["describe", "logs", str(tmp_path / "logs/1")]) == 0
     logs = capsys.readouterr().out
     assert (logs.count('"key":"fruit"'), logs.count('"key":"color"')) == (2, 2), logs

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from raftify import AbstractStateMachine
+from raftify.typed import EntryClasses
 
 
-def is_refused(machine: AbstractStateMachine, data: bytes) -> bool:
-    """Return True if a leader would not append `data`, so that `apply` never receives it."""
+def admitted(machine: AbstractStateMachine, data: bytes) -> object:
+    """Return the argument of `apply` for a proposal, or None if a leader would not append it."""
     if machine.entry_type is None:
-        return False
+        return data
+    classes = EntryClasses(machine.entry_type)
     try:
-        machine.entry_type.decode(data)
+        complete = classes.admit(data, {})
     except Exception:  # noqa: BLE001 - the leader refuses the entry after any exception
-        return True
-    return False
+        return None
+    return classes.decode(complete)

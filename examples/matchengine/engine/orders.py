@@ -29,8 +29,20 @@ class Kind(IntEnum):
     MARKET = 2
 
 
+class EngineEntry(AbstractLogEntry[bytes]):
+    """The base class of the commands. Their results are binary, too; see `results`.
+
+    The leader cannot compare a hand-written format between releases. So propose a new kind of
+    command only when all members can decode it.
+    """
+
+    @classmethod
+    def decode(cls, data: bytes) -> EngineEntry:
+        return decode_command(data)
+
+
 @dataclass(frozen=True, slots=True)
-class PlaceOrder(AbstractLogEntry):
+class PlaceOrder(EngineEntry):
     """Place an order. `price` (0 for a market order) and `quantity` are in units, see `amounts`."""
 
     id: str
@@ -74,7 +86,7 @@ class PlaceOrder(AbstractLogEntry):
 
 
 @dataclass(frozen=True, slots=True)
-class CancelOrder(AbstractLogEntry):
+class CancelOrder(EngineEntry):
     """Remove the unfilled part of an order from the book."""
 
     id: str

@@ -32,7 +32,6 @@ class Status(IntEnum):
 class Reason(StrEnum):
     """Why a command was rejected."""
 
-    BAD_COMMAND = "BadCommand"
     BAD_ID = "BadId"
     BAD_SYMBOL = "BadSymbol"
     BAD_PRICE = "BadPrice"

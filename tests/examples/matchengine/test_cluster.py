@@ -106,7 +106,7 @@ async def test_a_restarted_node_receives_a_snapshot_with_the_same_state(tmp_path
             await client.place_many(flow[200:])
         machine = MatchMachine()
         for command in flow:
-            machine.execute(command.encode())
+            machine.engine.execute(command)
         await cluster.until(
             "all nodes having applied all entries",
             lambda states: {s["orders"] for s in states.values()} == {machine.engine.sequence},

@@ -27,6 +27,7 @@ from examples.matchengine.engine.results import (
 )
 from examples.matchengine.machine import MatchMachine
 from tests.examples.matchengine.orders import buy, limit, market, sell
+from tests.support.entry_types import admitted
 
 
 def run(engine: Engine, *commands: Command) -> list[Result]:
@@ -279,9 +280,8 @@ def test_invalid_results_are_rejected(data: bytes) -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"x", b"\x01", b"\x02\x05ab", b"\x01" + bytes(30), b"\xff" * 99]
 )
-def test_invalid_log_entries_are_rejected_without_an_exception(data: bytes) -> None:
-    machine = MatchMachine()
-    assert reason_of(decode_result(machine.execute(data))) is Reason.BAD_COMMAND
+def test_invalid_log_entries_are_refused(data: bytes) -> None:
+    assert admitted(MatchMachine(), data) is None
 
 
 def test_a_command_with_a_field_that_is_too_large_cannot_be_encoded() -> None:

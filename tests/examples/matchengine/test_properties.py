@@ -109,8 +109,7 @@ def test_restoring_snapshots_does_not_change_results(
 ) -> None:
     original, restored = MatchMachine(limits), MatchMachine(limits)
     for number, command in enumerate(commands):
-        data = command.encode()
-        assert original.execute(data) == restored.execute(data)
+        assert original.engine.execute(command) == restored.engine.execute(command)
         if number in restarts:
             snapshot = restored.snapshot()
             restored = MatchMachine(limits)
@@ -118,8 +117,8 @@ def test_restoring_snapshots_does_not_change_results(
             check_invariants(restored.engine)
             assert restored.snapshot() == snapshot
     assert original.snapshot() == restored.snapshot()
-    assert [original.execute(c.encode()) for c in commands] == [
-        restored.execute(c.encode()) for c in commands
+    assert [original.engine.execute(c) for c in commands] == [
+        restored.engine.execute(c) for c in commands
     ]
 
 
@@ -128,16 +127,16 @@ def test_restoring_snapshots_does_not_change_results(
 def test_repeated_orders_have_the_same_results(commands: list[Command]) -> None:
     machine = MatchMachine()
     orders = {c.id: c for c in reversed(commands) if isinstance(c, PlaceOrder)}
-    first = {i: machine.execute(order.encode()) for i, order in orders.items()}
+    first = {i: machine.engine.execute(order) for i, order in orders.items()}
     state = machine.snapshot()
-    assert {i: machine.execute(order.encode()) for i, order in orders.items()} == first
+    assert {i: machine.engine.execute(order) for i, order in orders.items()} == first
     assert machine.snapshot() == state
 
 
 def create_snapshot() -> bytes:
     machine = MatchMachine()
     for command in (sell("s", "10", "2"), buy("b", "10", "1"), market("m", Side.SELL, "1")):
-        machine.execute(command.encode())
+        machine.engine.execute(command)
     return machine.snapshot()
 
 
@@ -161,7 +160,7 @@ def test_a_corrupted_snapshot_is_rejected() -> None:
 def test_a_large_snapshot_is_written_in_chunks() -> None:
     machine = MatchMachine()
     for n in range(3_000):
-        machine.execute(buy(f"order-{n}", "10", "1").encode())
+        machine.engine.execute(buy(f"order-{n}", "10", "1"))
     chunks: list[int] = []
 
     class Chunks:
@@ -179,11 +178,11 @@ def test_trade_numbers_continue_after_a_restore() -> None:
     """This includes trades that the history no longer contains."""
     machine, restored = MatchMachine(TIGHT), MatchMachine(TIGHT)
     for n in range(9):
-        machine.execute(sell(f"s{n}", "10", "1").encode())
-        machine.execute(buy(f"b{n}", "10", "1").encode())
+        machine.engine.execute(sell(f"s{n}", "10", "1"))
+        machine.engine.execute(buy(f"b{n}", "10", "1"))
     restored.restore(machine.snapshot())
     assert restored.snapshot() == machine.snapshot()
     for replica in (machine, restored):
-        replica.execute(sell("s", "10", "1").encode())
-        replica.execute(buy("b", "10", "1").encode())
+        replica.engine.execute(sell("s", "10", "1"))
+        replica.engine.execute(buy("b", "10", "1"))
         assert [t.number for t in replica.engine.trades.since(0, 99)] == [6, 7, 8, 9, 10]

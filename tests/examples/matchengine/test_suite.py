@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 
+from examples.matchengine.engine.orders import Command
 from examples.matchengine.machine import MatchMachine
 from examples.matchengine.queries import encode_query
 from raftify.testing import StateMachineSuite
@@ -15,8 +16,8 @@ class TestMatchMachine(StateMachineSuite):
     def make(self) -> MatchMachine:
         return MatchMachine()
 
-    def entries(self) -> Sequence[bytes]:
-        return [command.encode() for command in itertools.islice(order_flow(11), 60)]
+    def entries(self) -> Sequence[Command]:
+        return list(itertools.islice(order_flow(11), 60))
 
     def queries(self) -> Sequence[bytes]:
         return [

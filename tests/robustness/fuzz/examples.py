@@ -9,22 +9,23 @@ from contextlib import suppress
 from random import Random
 from typing import Any
 
-from examples.demo.node import WriteCounter
+from examples.demo.node import Write, WriteCounter
 from examples.kvstore.store import KvStore
 from examples.matchengine.engine.orders import CancelOrder, Kind, PlaceOrder, Side
 from examples.matchengine.machine import MatchMachine
 from examples.memstore import store, three_nodes
 from examples.sqlite_counters import Increment, SqliteCounters
 from raftify import RejectEntry
-from tests.robustness.fuzz.inputs import chance, changed_json, damaged, key, number, steps, text
-from tests.support.entry_types import is_refused
+from tests.robustness.fuzz.inputs import chance, changed_json, damaged, number, steps, text
+from tests.support.entry_types import admitted
 
 
 def _write(random: Random) -> bytes:
     kind = random.choice(("Set", "Append", "Delete", "Open"))
     fields = {"Delete": ["key"], "Open": []}.get(kind, ["key", "value"])
     session = {"session": number(random), "seq": number(random)} if chance(random, 0.4) else {}
-    return changed_json(random, {kind: {name: text(random) for name in fields}} | session, 0.3)
+    command = {"kind": kind, **{name: text(random) for name in fields}, **session}
+    return changed_json(random, {"Command": command}, 0.3)
 
 
 def _order(random: Random) -> bytes:
@@ -41,7 +42,7 @@ _MACHINES: list[tuple[Callable[[], Any], Callable[[Random], bytes]]] = [
     (store.HashStore, lambda random: store.SetCommand(text(random), text(random)).encode()),
     (three_nodes.HashStore, lambda random: three_nodes.SetCommand(text(random), "a").encode()),
     (lambda: SqliteCounters(":memory:"), lambda random: Increment(text(random)).encode()),
-    (WriteCounter, key),
+    (WriteCounter, lambda random: Write(text(random)).encode()),
 ]
 
 
@@ -55,8 +56,8 @@ def machines(random: Random) -> None:
 
     async def run(machine: Any, restored: Any) -> None:
         for _ in steps(random):
-            entry = damaged(random, generate(random))
-            if is_refused(machine, entry):
+            entry = admitted(machine, damaged(random, generate(random)))
+            if entry is None:
                 continue
             with suppress(RejectEntry):
                 assert await _result(machine.apply(entry)) == await _result(restored.apply(entry))
