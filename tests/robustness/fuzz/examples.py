@@ -59,7 +59,7 @@ def machines(random: Random) -> None:
             entry = admitted(machine, damaged(random, generate(random)))
             if entry is None:
                 continue
-            with suppress(RejectEntry):
+            with machine.batch(), restored.batch(), suppress(RejectEntry):
                 assert await _result(machine.apply(entry)) == await _result(restored.apply(entry))
             if chance(random, 0.1):
                 await _result(restored.restore(await _result(machine.snapshot())))
