@@ -22,8 +22,10 @@ import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from functools import cache
+from importlib import import_module
 from io import BytesIO
-from types import UnionType
+from types import ModuleType, UnionType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Generic, Protocol, Self, cast
 
 from raftify.errors import ConfigError
@@ -88,9 +90,8 @@ class AbstractLogEntry(Generic[Result_co]):
             ConfigError: the default cannot work, because this is no dataclass, or `decode` would
                 return another value.
         """
-        from raftify.wire.entry_json import encode_entry  # noqa: PLC0415 - loads msgspec
-
-        return encode_entry(self)
+        data: bytes = _entry_json().encode_entry(self)
+        return data
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
@@ -99,9 +100,14 @@ class AbstractLogEntry(Generic[Result_co]):
         Raises:
             ValueError: `data` is no such entry. An override can raise any exception for that.
         """
-        from raftify.wire.entry_json import decode_entry  # noqa: PLC0415 - loads msgspec
+        entry: Self = _entry_json().decoder_of(cls).decode(data)
+        return entry
 
-        return cast("Self", decode_entry(cls, data))
+
+@cache
+def _entry_json() -> ModuleType:
+    """Load msgspec at the first use. An import statement in each call would be slow."""
+    return import_module("raftify.wire.entry_json")
 
 
 class AbstractStateMachine(ABC):

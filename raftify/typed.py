@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cache, partial
+from functools import cache
 from inspect import iscoroutinefunction
 from types import SimpleNamespace, UnionType
 from typing import Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
@@ -111,9 +111,9 @@ def entry_decoder(kind: EntryType) -> Callable[[bytes], Any]:
     """Return the function that decodes the entries of a class or of a union."""
     if isinstance(kind, type) and _has_own_format(kind):
         return kind.decode
-    from raftify.wire.entry_json import decode_entry  # noqa: PLC0415 - loads msgspec
+    from raftify.wire.entry_json import decoder_of  # noqa: PLC0415 - loads msgspec
 
-    return partial(decode_entry, kind)
+    return decoder_of(kind).decode
 
 
 # -- results --------------------------------------------------------------------------------
@@ -150,8 +150,10 @@ def _codec_of(kind: type) -> ResultCodec:
     except (TypeError, NameError) as error:
         raise ConfigError(f"the result type of {kind.__name__} is invalid: {error}") from error
 
+    to_json = msgspec.json.Encoder().encode
+
     def encode(value: object) -> bytes:
-        data = msgspec.json.encode(value)
+        data = to_json(value)
         # Otherwise bytes in the place of a `str` would reach the caller as Base64.
         if (copy := decode(data)) != value and not is_same(value, copy):
             raise TypeError(f"this {type(value).__name__} would reach the caller as another value")

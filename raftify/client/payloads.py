@@ -38,6 +38,8 @@ def payload(data: object, what: str = "a proposal") -> bytes:
     if isinstance(data, AbstractLogEntry):
         result_codec(data)  # an invalid type must raise before the entry has an effect
         encoded = data.encode()
+        if type(encoded) is bytes:
+            return encoded
     if isinstance(encoded, bytes | bytearray | memoryview):
         return bytes(encoded)
     if encoded is not data:

@@ -19,8 +19,8 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import fields, is_dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, fields, is_dataclass
 from functools import cache, lru_cache
 from itertools import starmap
 from types import UnionType
@@ -34,7 +34,10 @@ from raftify.wire.entry_schema import Schema, SchemaCheck, schema_of
 #: The limit for nested values. Python's own limit depends on the caller, so an entry could pass on
 #: the leader, and then fail on another member.
 _MAX_DEPTH: Final = 64
+#: Shorter JSON cannot exceed that limit.
+_SHALLOW_BYTES: Final = 2 * _MAX_DEPTH
 _DEFAULTS: Final = "$defaults"
+_NO_DEFAULTS: Final = msgspec.Raw(b"[]")
 #: The arguments of `bytes.translate` that keep only quotes and brackets, all of one kind.
 _TO_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
 _OTHER_BYTES: Final = bytes({*range(256)} - {*b'"[]{}'})
@@ -45,18 +48,43 @@ _decode_parts = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_names = msgspec.json.Decoder(list[str]).decode
 
 
+@dataclass(frozen=True, slots=True)
+class _Format:
+    """The values that each entry of one class needs."""
+
+    #: The JSON before the fields.
+    prefix: bytes
+    #: Creates an entry from the JSON of its fields.
+    decode: Callable[[bytes | msgspec.Raw], Any]
+    #: The class, or a class in it, has a field with a constant default.
+    has_defaults: bool
+
+
+@cache
+def _format_of(kind: type) -> _Format:
+    if not is_dataclass(kind):
+        raise TypeError("it needs `@dataclass`, or the methods `encode` and `decode`")
+    described = (field for record in schema_of(kind) for field in record.fields.values())
+    return _Format(
+        prefix=b"{%b:" % _encode(kind.__name__),
+        decode=msgspec.json.Decoder(kind).decode,
+        has_defaults=any(field.default is not msgspec.UNSET for field in described),
+    )
+
+
 def encode_entry(entry: object) -> bytes:
     """See `AbstractLogEntry.encode`."""
     kind: type = type(entry)
-    if not is_dataclass(kind):
-        raise ConfigError(
-            f"{kind.__name__} needs `@dataclass`, or the methods `encode` and `decode`"
-        )
     try:
+        form = _format_of(kind)
         values = _encode(entry)
-        _check_depth(values)
-        copy = _decoder_of(kind).decode(values)
-        data = _with_all_fields(kind, values, [])
+        if len(values) > _SHALLOW_BYTES:
+            _check_depth(values)
+        copy = form.decode(values)
+        if form.has_defaults:
+            data = _with_all_fields(kind, msgspec.Raw(values), [])
+        else:
+            data = form.prefix + values + b"}"
     except (TypeError, ValueError, NameError, RecursionError, msgspec.DecodeError) as error:
         raise ConfigError(f"cannot encode this {kind.__name__}: {error}") from error
     if copy != entry:
@@ -69,17 +97,40 @@ def encode_entry(entry: object) -> bytes:
     return data
 
 
-def decode_entry(base: type | UnionType, data: bytes) -> Any:
-    """Return the entry in `data`, whose class is in `_classes_of(base)`. Raises ValueError."""
-    try:
-        name, values, defaults = _split(data)
-        entry = _find_decoder(base, name).decode(values)
-        # Usually this release has written the data, and the comparison needs no Python code.
-        if (again := _encode(entry)) != values:
-            _check_same_values(type(entry), values, again, _decode_names(defaults))
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise ValueError(f"the data is no valid entry: {error}") from error
-    return entry
+class EntryDecoder:
+    """Decodes the entries of a class or of a union, and of their subclasses."""
+
+    def __init__(self, base: type | UnionType) -> None:
+        self._base = base
+        #: The classes that were needed so far, by name.
+        self._formats: dict[str, _Format] = {}
+
+    def decode(self, data: bytes) -> Any:
+        """Return the entry in `data`. Raises ValueError."""
+        try:
+            name, values, defaults = _split(data)
+            entry = (self._formats.get(name) or self.find(name)).decode(values)
+            # Usually this release has written the data, and the comparison needs no Python code.
+            if (again := _encode(entry)) != (given := bytes(values)):
+                _check_same_values(type(entry), given, again, _decode_names(defaults))
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise ValueError(f"the data is no valid entry: {error}") from error
+        return entry
+
+    def find(self, name: str) -> _Format:
+        """Return the format of the class `name`. Raises ValueError unless there is exactly one."""
+        found = [kind for kind in _classes_of(self._base) if kind.__name__ == name]
+        if not found:
+            raise ValueError(f"this release has no entry class with the name {name!r:.60}")
+        if len(found) > 1:
+            raise ValueError(f"{found[0]} and {found[1]} have the same name: rename one of them")
+        self._formats[name] = _format_of(found[0])
+        return self._formats[name]
+
+
+@cache
+def decoder_of(base: type | UnionType) -> EntryDecoder:
+    return EntryDecoder(base)
 
 
 class EntryAdmission:
@@ -90,12 +141,13 @@ class EntryAdmission:
     """
 
     def __init__(self, base: type | UnionType) -> None:
-        self._base = base
+        self._decoder = decoder_of(base)
         self.classes = {kind.__name__: kind for kind in _classes_of(base)}
+        self._formats: dict[type, _Format] = {}
         schemas = {}
         for name, kind in sorted(self.classes.items()):
             try:
-                _find_decoder(base, name)
+                self._formats[kind] = self._decoder.find(name)
                 schemas[name] = schema_of(kind)
             except (TypeError, ValueError, NameError) as error:
                 raise ConfigError(f"the entry class {name} is invalid: {error}") from error
@@ -108,17 +160,17 @@ class EntryAdmission:
         Args:
             others: the `schemas` that differ from this member's, by the label of their member.
         """
-        _check_depth(data)
-        kind: type = type(decode_entry(self._base, data))
-        name = kind.__name__
-        if name not in self.classes:
-            raise ValueError(f"{name} was defined after the start of the node: import it earlier")
-        if _has_defaults(kind):
+        if len(data) > _SHALLOW_BYTES:
+            _check_depth(data)
+        kind: type = type(self._decoder.decode(data))
+        if (form := self._formats.get(kind)) is None:
+            raise ValueError(f"{kind.__name__} was defined after the node: import it earlier")
+        if form.has_defaults:
             _, values, defaults = _split(data)
             data = _with_all_fields(kind, values, _decode_names(defaults))
         for label, schemas in others.items():
             try:
-                _check_for_member(_decode_schemas(schemas).get(name), kind, data)
+                _check_for_member(_decode_schemas(schemas).get(kind.__name__), kind, data)
             except ValueError as error:
                 raise ValueError(
                     f"{label} runs a release that cannot read it: {error}. Complete the rollout, "
@@ -136,17 +188,17 @@ def _check_for_member(schema: Schema | None, kind: type, data: bytes) -> None:
         SchemaCheck(schema, _decode_names(defaults), checks_scalars=True).run(name, _decode(values))
 
 
-def _split(data: bytes) -> tuple[str, bytes, bytes]:
+def _split(data: bytes) -> tuple[str, msgspec.Raw, msgspec.Raw]:
     """Return the name of the class, the JSON of its fields, and the JSON of `$defaults`."""
     parts = _decode_parts(data)
-    defaults = parts.pop(_DEFAULTS, b"[]")
+    defaults = parts.pop(_DEFAULTS, _NO_DEFAULTS)
     if len(parts) != 1:
         raise ValueError('expected JSON of the form {"Class": {"field": value}}')
     name, values = parts.popitem()
-    return name, bytes(values), bytes(defaults)
+    return name, values, defaults
 
 
-def _with_all_fields(kind: type, values: bytes, ignorable: list[str]) -> bytes:
+def _with_all_fields(kind: type, values: msgspec.Raw, ignorable: list[str]) -> bytes:
     """Return the entry whose fields are `values`, with the missing ones and with `$defaults`.
 
     A field can also be missing in the JSON of this release: msgspec does not write a value that an
@@ -156,16 +208,13 @@ def _with_all_fields(kind: type, values: bytes, ignorable: list[str]) -> bytes:
         ignorable: `$defaults` of the writer, which can have another release.
     """
     name = kind.__name__
-    parts: dict[str, object] = {name: msgspec.Raw(values)}
-    if _has_defaults(kind):
-        given = _decode(values)
-        check = SchemaCheck(schema_of(kind), ignorable)
-        check.run(name, given)
-        if check.has_added:
-            parts[name] = given
-        own = [field for field, has_default in check.has_default.items() if has_default]
-        if defaults := [*dict.fromkeys(ignorable + own)]:
-            parts[_DEFAULTS] = defaults
+    given = _decode(values)
+    check = SchemaCheck(schema_of(kind), ignorable)
+    check.run(name, given)
+    parts: dict[str, object] = {name: given if check.has_added else values}
+    own = [field for field, has_default in check.has_default.items() if has_default]
+    if defaults := [*dict.fromkeys(ignorable + own)]:
+        parts[_DEFAULTS] = defaults
     return _encode(parts)
 
 
@@ -186,7 +235,7 @@ def _check_same_values(kind: type, given: bytes, written: bytes, ignorable: list
 
 def _check_depth(data: bytes) -> None:
     """Raise ValueError if JSON is nested too deeply. Only the methods of `bytes` read it."""
-    if len(data) <= 2 * _MAX_DEPTH or data.count(b"[") + data.count(b"{") <= _MAX_DEPTH:
+    if data.count(b"[") + data.count(b"{") <= _MAX_DEPTH:
         return
     unescaped = data.replace(b"\\\\", b"").replace(b'\\"', b"")
     marks = unescaped.translate(_TO_BRACKETS, _OTHER_BYTES).replace(b'""', b"")
@@ -209,18 +258,6 @@ def is_same(one: Any, other: Any) -> bool:
     return bool(one == other)
 
 
-@cache
-def _decoder_of(kind: type) -> msgspec.json.Decoder[Any]:
-    return msgspec.json.Decoder(kind)
-
-
-@cache
-def _has_defaults(kind: type) -> bool:
-    """Return True if the class, or a class in it, has a field with a constant default."""
-    described = (field for record in schema_of(kind) for field in record.fields.values())
-    return any(field.default is not msgspec.UNSET for field in described)
-
-
 @lru_cache(16)
 def _decode_schemas(schemas: bytes) -> dict[str, Schema]:
     return msgspec.json.decode(schemas, type=dict[str, Schema])
@@ -234,14 +271,3 @@ def _classes_of(base: type | UnionType) -> list[type]:
     # `slots=True` creates a class twice. The later one counts.
     found = {(kind.__module__, kind.__qualname__): kind for kind in kinds}
     return list(filter(is_dataclass, found.values()))
-
-
-@cache
-def _find_decoder(base: type | UnionType, name: str) -> msgspec.json.Decoder[Any]:
-    """Return the decoder for the dataclass `name` among `_classes_of(base)`."""
-    found = [kind for kind in _classes_of(base) if kind.__name__ == name]
-    if not found:
-        raise ValueError(f"this release has no entry class with the name {name!r:.60}")
-    if len(found) > 1:
-        raise ValueError(f"{found[0]} and {found[1]} have the same name: rename one of them")
-    return _decoder_of(found[0])
