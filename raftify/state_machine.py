@@ -100,6 +100,8 @@ class AbstractLogEntry(Generic[Result_co]):
         Raises:
             ValueError: `data` is no such entry. An override can raise any exception for that.
         """
+        if isinstance(cast("object", data), AbstractLogEntry):
+            raise ConfigError("with `entry_type`, `apply` gets an entry: remove its `decode`")
         entry: Self = _entry_json().decoder_of(cls).decode(data)
         return entry
 

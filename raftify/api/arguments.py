@@ -91,7 +91,7 @@ def _check_argument(machine: AbstractStateMachine, method: str, attribute: str) 
     function = getattr(machine, method)
     argument = next(iter(signature_of(function).parameters.values()), None)
     hint = None if argument is None else argument.annotation
-    with suppress(NameError, AttributeError, TypeError):  # it can name a local class
+    with suppress(NameError, AttributeError, TypeError, SyntaxError):  # such as a local class
         hint = resolve_hint(hint, function.__module__)
     name = f"{type(machine).__name__}.{method}"
     if (kind := getattr(machine, attribute)) is not None:

@@ -58,6 +58,8 @@ class _Format:
     decode: Callable[[bytes | msgspec.Raw], Any]
     #: The class, or a class in it, has a field with a constant default.
     has_defaults: bool
+    #: No field has `compare=False`.
+    compares_all: bool
 
 
 @cache
@@ -69,6 +71,7 @@ def _format_of(kind: type) -> _Format:
         prefix=b"{%b:" % _encode(kind.__name__),
         decode=msgspec.json.Decoder(kind).decode,
         has_defaults=any(field.default is not msgspec.UNSET for field in described),
+        compares_all=all(field.compare for field in fields(kind)),
     )
 
 
@@ -87,7 +90,7 @@ def encode_entry(entry: object) -> bytes:
             data = form.prefix + values + b"}"
     except (TypeError, ValueError, NameError, RecursionError, msgspec.DecodeError) as error:
         raise ConfigError(f"cannot encode this {kind.__name__}: {error}") from error
-    if copy != entry:
+    if not (form.compares_all and copy == entry):
         for field in fields(kind):
             if not is_same(getattr(entry, field.name), getattr(copy, field.name)):
                 raise ConfigError(
@@ -149,7 +152,7 @@ class EntryAdmission:
             try:
                 self._formats[kind] = self._decoder.find(name)
                 schemas[name] = schema_of(kind)
-            except (TypeError, ValueError, NameError) as error:
+            except (TypeError, ValueError, NameError, RecursionError) as error:
                 raise ConfigError(f"the entry class {name} is invalid: {error}") from error
         #: The schemas of all classes, as this member sends them to the others.
         self.schemas = _encode(schemas)
@@ -162,12 +165,17 @@ class EntryAdmission:
         """
         if len(data) > _SHALLOW_BYTES:
             _check_depth(data)
-        kind: type = type(self._decoder.decode(data))
+        entry = self._decoder.decode(data)
+        kind: type = type(entry)
         if (form := self._formats.get(kind)) is None:
             raise ValueError(f"{kind.__name__} was defined after the node: import it earlier")
         if form.has_defaults:
             _, values, defaults = _split(data)
-            data = _with_all_fields(kind, values, _decode_names(defaults))
+            complete = _with_all_fields(kind, values, _decode_names(defaults))
+            # msgspec does not check a default, so an added one can be invalid: `name: str = None`.
+            if complete != data and not is_same(entry, self._decoder.decode(complete)):
+                raise ValueError(f"JSON cannot hold a default of {kind.__name__}: send each field")
+            data = complete
         for label, schemas in others.items():
             try:
                 _check_for_member(_decode_schemas(schemas).get(kind.__name__), kind, data)

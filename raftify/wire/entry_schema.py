@@ -23,7 +23,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Flag
+from enum import Enum
 from functools import cache
 from itertools import chain
 from typing import Any, Final, get_origin
@@ -61,7 +61,7 @@ class Shape(Struct, omit_defaults=True):
     #: Names from `_SCALARS`.
     scalars: list[str] = field(default_factory=list)
     #: The values of enums and of `Literal`.
-    choices: list[str | int | float | bool | None] = field(default_factory=list)
+    choices: list[str | int | bool | None] = field(default_factory=list)
     #: For an array of any length: its items, and whether their order has no meaning.
     items: Shape | None = None
     is_set: bool = False
@@ -124,8 +124,8 @@ class _Builder:
             case types.UnionType():
                 for alternative in kind.types:
                     self._add(shape, alternative)
-            case types.EnumType() if not issubclass(kind.cls, Flag):
-                shape.choices += [member.value for member in kind.cls]
+            case types.EnumType():
+                shape.choices += _texts_of(kind.cls)
             case types.LiteralType():
                 shape.choices += kind.values
             case types.CollectionType():
@@ -136,8 +136,7 @@ class _Builder:
             case types.DictType():
                 shape.mapping = self.shape_of(kind.key_type), self.shape_of(kind.value_type)
             case types.NamedTupleType():
-                # It can contain itself, so its items are not described.
-                shape.positions = [_ANY] * len(kind.fields)
+                shape.positions = [self.shape_of(each.type) for each in kind.fields]
             case types.StructType(array_like=True):
                 raise TypeError(f"{kind.cls.__name__} has `array_like`, which ignores extra values")
             case types.DataclassType() | types.TypedDictType() | types.StructType():
@@ -174,6 +173,17 @@ class _Builder:
         return Field(shape, msgspec.json.decode(_encode_sorted(default)))
 
 
+def _texts_of(enum: type[Enum]) -> list[str]:
+    """Return the values of an enum. Raise TypeError for numbers, which can change their meaning."""
+    values = [member.value for member in enum]
+    if not all(isinstance(value, str) for value in values):
+        raise TypeError(
+            f"the values of {enum.__name__} are numbers. A new member with `auto()` would silently "
+            "change the meaning of old entries. Use `StrEnum`, or give the field the hint `int`"
+        )
+    return values
+
+
 def _is_constant(factory: object) -> bool:
     """Return True for an empty collection, and for a dataclass with only constant defaults."""
     if not (isinstance(factory, type) and dataclasses.is_dataclass(factory)):
@@ -193,7 +203,7 @@ class SchemaCheck:
     """Checks the decoded JSON of one entry against a schema, and adds its missing fields.
 
     Args:
-        ignorable: the names of the fields that the schema may lack.
+        ignorable: the fields that the schema may lack. A nested one has a path: "points.z".
         checks_scalars: False if msgspec has decoded the entry with this very class.
     """
 
@@ -205,7 +215,7 @@ class SchemaCheck:
         self._checks_scalars = checks_scalars
         #: A missing field was added, with its default.
         self.has_added = False
-        #: By the name of a field: whether it has its default in each place of the entry.
+        #: By the path of a field: whether it has its default in each place of the entry.
         self.has_default: dict[str, bool] = {}
         #: The objects with an ignorable field that the schema lacks, and the name of that field.
         self.ignored: list[tuple[dict[str, Any], str]] = []
@@ -269,14 +279,15 @@ class SchemaCheck:
         for name, described in record.fields.items():
             values = [each[name] for each in objects if name in each]
             self._check(described.shape, values, f"{path}.{name}")
+            key = _inner_path(path, name)
             is_default = values.count(described.default) == len(values)
-            self.has_default[name] = is_default and self.has_default.get(name, True)
+            self.has_default[key] = is_default and self.has_default.get(key, True)
 
     def _complete(self, record: Record, given: dict[str, Any], path: str) -> None:
         """Handle the unknown and the missing fields of one object."""
         for name in given:
             if name not in record.fields:
-                if name not in self._ignorable:
+                if _inner_path(path, name) not in self._ignorable:
                     raise ValueError(f"`{path}` has no field {name!r:.60}")
                 self.ignored.append((given, name))
         for name, described in record.fields.items():
@@ -286,6 +297,11 @@ class SchemaCheck:
                 # A copy, because the check can change the value.
                 given[name] = msgspec.to_builtins(described.default)
                 self.has_added = True
+
+
+def _inner_path(path: str, name: str) -> str:
+    """Return the path of a field without the entry class: "points.z" for "Set.points" and "z"."""
+    return f"{path}.{name}".partition(".")[2]
 
 
 def _accepts(shape: Shape, values: list[Any]) -> bool:

@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from raftify import AbstractLogEntry, ConfigError, Role
+from raftify import AbstractLogEntry, ConfigError, ProblemKind, Role
 from raftify.wire.entry_json import EntryAdmission
 
 
@@ -31,7 +31,8 @@ def release(*fields: Any, base: type = AbstractLogEntry) -> Any:
         (dict[int, str], {10: "a", 9: "b"}),
         (float, 1),
         (int, 2**63),
-        (Role, Role.LEADER),
+        (int, Role.LEADER),
+        (ProblemKind, ProblemKind.DISK),
         (Decimal, Decimal("1.10")),
         (datetime, datetime(2020, 1, 2, 3, 4, 5, 6, UTC)),
         (tuple[int, str], (1, "\u00e4")),
@@ -59,7 +60,7 @@ def test_a_decoded_entry_is_written_with_the_fields_that_it_lacked() -> None:
 
 @pytest.mark.parametrize("make", [uuid4, lambda: UUID(int=0)])
 def test_no_member_invents_a_missing_value(make: Callable[[], UUID]) -> None:
-    with pytest.raises(ValueError, match="Set.id"):
+    with pytest.raises(ValueError, match=r"Set\.id"):
         release(("id", UUID, field(default_factory=make))).decode(release()("a").encode())
 
 
@@ -71,7 +72,7 @@ def test_no_member_changes_a_value() -> None:
         def __post_init__(self) -> None:
             self.key = self.key.lower()
 
-    with pytest.raises(ValueError, match="Set.key"):
+    with pytest.raises(ValueError, match=r"Set\.key"):
         Set.decode(release()("A").encode())
 
 
@@ -104,6 +105,17 @@ class Corner(Point):
 def test_a_value_that_would_change_is_refused(kind: type, value: object) -> None:
     with pytest.raises(ConfigError, match="`value`"):
         release(("value", kind))("a", value).encode()
+
+
+def test_a_field_without_a_comparison_is_checked_too() -> None:
+    with pytest.raises(ConfigError, match="`value`"):
+        release(("value", Any, field(compare=False)))("a", b"bytes").encode()
+
+
+def test_decode_explains_a_call_with_a_decoded_entry() -> None:
+    kind = release()
+    with pytest.raises(ConfigError, match="entry_type"):
+        kind.decode(kind("a"))
 
 
 def test_the_limit_for_nesting_does_not_depend_on_the_stack() -> None:

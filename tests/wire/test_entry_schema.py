@@ -1,13 +1,14 @@
 """The leader knows from a schema alone whether another release can read an entry."""
 
+import math
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
-from enum import Enum, IntEnum
+from enum import Enum, Flag
 from itertools import product
 from typing import Any, Literal, NamedTuple, NotRequired, TypedDict
 
 import pytest
-from msgspec import Struct, defstruct
+from msgspec import defstruct
 
 from raftify import AbstractLogEntry, ConfigError
 from raftify.wire.entry_json import EntryAdmission
@@ -35,7 +36,6 @@ def can_read(data: bytes, member: Any) -> bool:
 
 OneColor: Any = Enum("OneColor", {"red": "red"})
 TwoColors: Any = Enum("TwoColors", {"red": "red", "blue": "blue"})
-Level: Any = IntEnum("Level", {"low": 1})
 Point = make_dataclass("Point", [("x", int)], frozen=True)
 Point3 = make_dataclass("Point", [("x", int), ("z", int, 0)], frozen=True)
 Circle = defstruct("Circle", [("r", int)], tag=True)
@@ -44,8 +44,8 @@ Square = defstruct("Square", [("r", int)], tag=True)
 
 
 class Pair(NamedTuple):
-    one: Any
-    other: Any
+    one: int
+    other: OneColor
 
 
 class Options(TypedDict):
@@ -72,11 +72,12 @@ TYPES: list[tuple[Any, list[object]]] = [
     (list[int], [[], [1, 2], [1, 2, 3]]),
     (list[int | str], [[1, "a"]]),
     (set[int], [{1, 10, 9}]),
-    (tuple[int, str], [(1, "a")]),
-    (Pair, [Pair(1, 2)]),
+    (tuple[int, str], [(1, "a"), (1, "red")]),
+    (Pair, [Pair(1, OneColor.red)]),
     (dict[str, int], [{}, {"x": 1}, {"1": 1}]),
     (dict[int, int], [{1: 1}, {2: 1}]),
-    (dict[Level, int], [{Level.low: 1}]),
+    (dict[Literal[1], int], [{1: 1}]),
+    (dict[TwoColors, int], [{TwoColors.red: 1}]),
     (Options, [{}, {"x": 1}]),
     (Point, [Point(1)]),
     (Point3, [Point3(1), Point3(1, 2)]),
@@ -129,12 +130,33 @@ def test_the_leader_adds_the_missing_fields() -> None:
     assert (entry.point.z, entry.ttl) == (0, 0)
 
 
-def test_a_class_that_ignores_extra_values_is_refused() -> None:
-    class Row(Struct, array_like=True):
-        x: int
+def test_a_new_nested_field_can_have_the_name_of_another_field() -> None:
+    named = make_dataclass("Point", [("x", int), ("key", str, "")])
+    new = release(("point", named))
+    assert is_admitted(new("a", named(1)).encode(), new, release(("point", Point)))
 
-    with pytest.raises(ConfigError, match="Row"):
-        EntryAdmission(release(("row", Row)))
+
+@pytest.mark.parametrize("added", [("name", str, None), ("limit", float | None, math.inf)])
+def test_the_leader_adds_no_default_that_json_cannot_hold(added: object) -> None:
+    """No member could decode the completed entry, so all of them paused."""
+    new = release(added)
+    assert not is_admitted(release()("a").encode(), new, new)
+
+
+def test_a_set_in_a_named_tuple_can_have_any_order() -> None:
+    class Row(NamedTuple):
+        names: frozenset[str]
+
+    for names in (b'"a","b"', b'"b","a"'):
+        assert can_read(b'{"Set":{"key":"a","row":[[%b]]}}' % names, release(("row", Row)))
+
+
+@pytest.mark.parametrize(
+    "kind", [defstruct("Part", ["x"], array_like=True), Enum("Part", "a b"), Flag("Part", "a b")]
+)
+def test_a_type_that_releases_could_silently_read_differently_is_refused(kind: type) -> None:
+    with pytest.raises(ConfigError, match="Part"):
+        EntryAdmission(release(("part", kind)))
 
 
 def test_a_class_from_after_the_start_is_refused() -> None:
