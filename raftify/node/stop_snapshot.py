@@ -137,8 +137,8 @@ class StopSnapshot:
         if restored not in (b"", digest) and not self._hash_check.is_accepted(index):
             raise StateDiverged(
                 f"{self._state.label} has restored another state than it had at its last stop. "
-                "Probably `snapshot` or `restore` omits a part of the state, or `digest` was "
-                "changed in this release. The log is intact: correct the release, and delete "
+                "Probably `snapshot` or `restore` omits a part of the state, or this release has "
+                "changed `digest` or its input. The log is intact: correct the release, and delete "
                 f"{files.path / '*'}{STOP_SUFFIX}. If the difference is intended, start this node "
                 f"with Config(accept_state_difference_until={index})",
                 index=index,

@@ -165,7 +165,12 @@ class EntryAdmission:
         """
         if len(data) > _SHALLOW_BYTES:
             _check_depth(data)
-        entry = self._decoder.decode(data)
+        try:
+            entry = self._decoder.decode(data)
+        except ValueError as error:
+            raise ValueError(
+                f"the leader cannot read it: {error}. If it is new, complete the rollout"
+            ) from None
         kind: type = type(entry)
         if (form := self._formats.get(kind)) is None:
             raise ValueError(f"{kind.__name__} was defined after the node: import it earlier")
@@ -238,7 +243,9 @@ def _check_same_values(kind: type, given: bytes, written: bytes, ignorable: list
     before, after = normalized
     for name, value in before.items():
         if value != after.get(name):
-            raise ValueError(f"`{kind.__name__}.{name}` would have another value than in the data")
+            raise ValueError(
+                f"its type or `__post_init__` would change the value of `{kind.__name__}.{name}`"
+            )
 
 
 def _check_depth(data: bytes) -> None:

@@ -237,7 +237,7 @@ class SchemaCheck:
             elif kind is dict:
                 self._check_objects(shape, same, path)
             elif self._checks_scalars and not _accepts(shape, same):
-                raise ValueError(f"`{path}` cannot have this {kind.__name__}")
+                raise ValueError(f"the type of `{path}` does not allow this {kind.__name__} value")
 
     def _check_arrays(self, shape: Shape, arrays: list[list[Any]], path: str) -> None:
         if shape.items is not None:

@@ -94,8 +94,8 @@ _QUICK_DIGEST: Final = 0.1
 #: Seconds between the last comparison and the first one of a new leader with a persistent state.
 _NEW_LEADER_PAUSE: Final = 10.0
 _CAUSES: Final = (
-    "Probably `apply` or `digest` was changed in this release, or is not deterministic (clocks, "
-    "random numbers, the order of a set), or a read has changed the state"
+    "Probably this release has changed `apply`, `digest` or the type of a field, or they are not "
+    "deterministic (clocks, random numbers, the order of a set), or a read has changed the state"
 )
 
 
