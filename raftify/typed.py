@@ -113,7 +113,8 @@ def entry_decoder(kind: EntryType) -> Callable[[bytes], Any]:
         return kind.decode
     from raftify.wire.entry_json import decoder_of  # noqa: PLC0415 - loads msgspec
 
-    return decoder_of(kind).decode
+    base: type | UnionType = kind
+    return decoder_of(base).decode
 
 
 # -- results --------------------------------------------------------------------------------

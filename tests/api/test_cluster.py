@@ -206,7 +206,7 @@ async def test_a_proposal_above_the_limit_is_rejected(tmp_path: Path) -> None:
                 await node.raft.propose(b"x" * 1001)
         assert await first_node.raft.propose(b"x" * 1000)
         with pytest.raises(ConfigError, match="bytes"):
-            await first_node.raft.propose("text")  # type: ignore[arg-type]
+            await first_node.raft.propose("text")  # type: ignore[call-overload]
 
 
 async def test_an_exception_in_apply_stops_the_node(tmp_path: Path) -> None:

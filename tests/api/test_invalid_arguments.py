@@ -163,7 +163,7 @@ async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
         with pytest.raises(ConfigError):
             await raft.change_config("add 7")  # type: ignore[arg-type]  # invalid on purpose
         with pytest.raises(ConfigError, match="bytes"):
-            await raft.propose(None)  # type: ignore[arg-type]  # likewise
+            await raft.propose(None)  # type: ignore[call-overload]  # likewise
         with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
             await raft.transfer_leader(9)
         with pytest.raises(ConfigError, match="address"):

@@ -59,7 +59,7 @@ async def test_valid_types_of_proposals() -> None:
 async def test_invalid_types_of_proposals_are_rejected(data: object) -> None:
     async with FakeCluster().client() as client:
         with pytest.raises(ConfigError, match=f"not {type(data).__name__}: encode it first"):
-            await client.propose(data)  # type: ignore[arg-type]
+            await client.propose(data)  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), True, "5"])

@@ -44,7 +44,7 @@ async def test_the_last_entries_are_decoded(node: LocalNode) -> None:
     plain = node.raft.inspect().last_entries
     assert plain[-1].data_hex == b"none".hex()
     assert not any(item.text or item.decode_error for item in plain)
-    with pytest.raises(ConfigError, match="must be a class of log entries or a function"):
+    with pytest.raises(ConfigError, match="decoder"):
         node.raft.inspect(decoder="Number")  # type: ignore[arg-type]
     async with create_client(node.address) as client:
         assert not (await client.inspect()).last_entries

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 
+from raftify import Raft, RaftServiceClient
 from raftify.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally
@@ -118,12 +119,12 @@ async def test_a_stopping_leader_returns_the_results_of_its_entries(
     raw = leader.runtime.context.raw
     last = raw.last_index + 16
     async with cluster.client() as client:
-        propose = {
-            "leader": leader.raft.propose,
-            "follower": (await follower(cluster)).raft.propose,
-            "client": client.propose,
-        }[caller]
-        results = asyncio.gather(*(propose(b"%d" % i) for i in range(16)))
+        callers: dict[str, Raft | RaftServiceClient] = {
+            "leader": leader.raft,
+            "follower": (await follower(cluster)).raft,
+            "client": client,
+        }
+        results = asyncio.gather(*(callers[caller].propose(b"%d" % i) for i in range(16)))
         await cluster.until(lambda: raw.last_index == last)
         await leader.stop(handover=handover)
         assert await results == [b"%d:1" % i for i in range(16)]

@@ -100,6 +100,8 @@ async def test_a_snapshot_of_a_state_that_was_repaired_meanwhile_is_discarded(fa
 
     worker, writer = ThreadWorker("test"), ThreadWorker("writer")
     machine = Mock(PersistentStateMachine, damage="", write_snapshot=lambda _: finish)
+    machine.configure_mock(entry_type=None, query_type=None)
+    type(machine).batch = PersistentStateMachine.batch
     runner = StateMachineRunner(machine, Executors(worker, worker, writer))
     snapshot = asyncio.create_task(runner.snapshot(metadata, Mock()))
     assert await asyncio.to_thread(began.wait, 10)
