@@ -55,6 +55,7 @@ from functools import partial
 from typing import Final
 
 from raftify.callers import Caller, response_bytes
+from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -75,7 +76,8 @@ from raftify.state_machine import AbstractStateMachine
 from raftify.wire.records import StreamPart
 from raftify_objects.host.service import Service, StartQuery, StartRequest
 
-#: Seconds after the start of the node in which its program can still be about to call `serve`.
+#: Seconds in which the program can still be about to call `serve`. They count from the first known
+#: leader, because the program can wait for one.
 _START_SECONDS: Final = 1.0
 _LATE_REQUEST: Final = (
     "the leader did not answer the request before its deadline, and it may still take effect"
@@ -138,8 +140,9 @@ class ServiceHost:
         self._has_machine_query = type(runner.state_machine).query is not AbstractStateMachine.query
         #: The `Caller` for the requests that this node's program makes.
         self._own_program = own_program
-        #: True until `serve` is called, or until `_START_SECONDS` after the first tick.
+        #: True until `serve` is called, or until `_START_SECONDS` after `_first_tick`.
         self._is_starting = True
+        #: The time of the first tick at which the node knew a leader.
         self._first_tick: float | None = None
         #: The call of `Service.stop`.
         self._stopping: asyncio.Task[None] | None = None
@@ -171,7 +174,8 @@ class ServiceHost:
         """Fail the requests whose deadline has passed, and close the streams without a reader."""
         now = asyncio.get_running_loop().time()
         if self._first_tick is None:
-            self._first_tick = now
+            if self._state.leader_id != INVALID_ID:
+                self._first_tick = now
         elif self._is_starting and now - self._first_tick >= _START_SECONDS:
             self._is_starting = False
             self._state.notify()
