@@ -139,6 +139,7 @@ async def interrupt(members: Members, how: str) -> None:
         cluster.network.isolate(leader.name)
         await cluster.until(lambda: any(n.leads for n in cluster.running() if n is not leader))
         cluster.heal()
+        await cluster.until(lambda: not leader.leads)  # or the next call would pick it again
     else:
         leader.pause()
         await cluster.until(lambda: any(n.leads for n in cluster.running() if n is not leader))

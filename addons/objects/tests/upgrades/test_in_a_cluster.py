@@ -194,6 +194,8 @@ async def test_an_old_voter_returns_and_deletes_a_converted_record(members: Memb
     revision = leader.machine.head.revision
     await until_after(members, leader, revision + 3)
     _, node, _ = await members.roles()
+    # A planned stop takes time, in which the upgrade could leave its first phase.
+    node.crash()
     await members.restart(node, V1)
     await members.call(node, V1.remove, "0")
     await members.restart(node, V3)

@@ -69,7 +69,7 @@ def test_a_cluster_run_is_repeatable_and_reaches_the_rare_cases() -> None:
 
 
 def test_a_cluster_run_with_workers_and_locks_is_repeatable_and_reaches_their_losses() -> None:
-    first, second = (run_seed(5, seconds=6, size=1, faults=[], has_leases=True) for _ in "12")
+    first, second = (run_seed(0, seconds=6, size=1, faults=[], has_leases=True) for _ in "12")
     assert first.digest == second.digest
     for case in ("fenced writes", "expired locks", "writes that the fence has refused"):
         assert first.observations[case], case
