@@ -1,9 +1,8 @@
 """GrpcTransport: the default transport. It owns the gRPC servers and the connections of a node.
 
-Raft sends messages without waiting, and one slow peer or one large snapshot must not delay the
-heartbeats to other peers. So each peer has a `PeerStream` with a separate queue and connection, and
-`SnapshotSender` sends snapshots on further connections. `connect` opens a connection for calls,
-such as forwarded proposals.
+Its base class `SendingTransport` has a `PeerStream` for each peer, with a separate connection.
+Snapshots use further connections. `connect` opens a connection for calls, such as forwarded
+proposals.
 
 For incoming calls there is one server on the client port, and optionally a second one on the peer
 port. Each has a separate limit for connections. So with a peer port, clients that fill the client
@@ -15,16 +14,9 @@ server binds its port, `resolve_own_address` tests the address, because gRPC doe
 binding fails. If the host name is unknown, or has no address of this machine, the start waits and
 logs warnings: a name server can learn the name of a new machine after its program has started.
 
-For example, `update_peers` reports a new address for node 3. A new stream takes all further
-messages. If the old stream is connected, it gets `Config.request_timeout` to send its queue in the
-background. If this node accepts a stream of messages from node 3, the stream to node 3 shortens its
-pause before the next attempt to connect.
-
 Invariants:
 
-- A transport is started once. There is at most one current stream for each peer.
-- `send` never waits. It drops a message to a node that `update_peers` has not named. For a
-  snapshot, the node then gets a report of failure.
+- A transport is started once.
 - A port outside loopback needs a secret, TLS that requires client certificates, or `insecure=True`.
 - `stop` first closes the outgoing connections, and then the servers.
 """
@@ -47,12 +39,11 @@ import grpc
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.config import Config
 from raftify.config.protection import check_protected
-from raftify.core.types import INVALID_ID, Message, MessageType
-from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable, TransportError
-from raftify.errors.text import line_logger
+from raftify.core.types import INVALID_ID
+from raftify.errors import AddressInUse, ConfigError, NodeStopped, TransportError
 from raftify.grpc_fixes.private_names import warn_of_missing_names
 from raftify.grpc_fixes.server_tasks import is_server_task, leak_server
-from raftify.peers import Address, Peer
+from raftify.peers import Address
 from raftify.transport.connection.channel import PEER_PORT_CONNECTIONS, create_server, register
 from raftify.transport.connection.tls import CertificateExpiryMonitor, server_credentials
 from raftify.transport.connection.trust import revocations_of
@@ -61,10 +52,11 @@ from raftify.transport.incoming.connection_count import warn_at_limit
 from raftify.transport.incoming.limits import CallLimits
 from raftify.transport.incoming.server import RaftServicer
 from raftify.transport.incoming.services import GrpcRouter
-from raftify.transport.interface import PeerApi, RemoteNode, Transport
-from raftify.transport.outgoing.peer_stream import PeerStream
+from raftify.transport.interface import PeerApi, RemoteNode
+from raftify.transport.outgoing.peer_stream import PeerSender, PeerStream
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
-from raftify.transport.outgoing.snapshot_sender import SnapshotSender
+from raftify.transport.outgoing.sending_transport import SendingTransport
+from raftify.transport.outgoing.snapshot_sender import GrpcSnapshotSender
 
 #: Seconds in which the server sends the remaining bytes of finished calls.
 _SERVER_GRACE: Final = 0.5
@@ -76,7 +68,7 @@ _RESOLVE_INTERVAL: Final = 1.0
 _WARNING_INTERVAL: Final = 10.0
 
 
-class GrpcTransport(Transport):
+class GrpcTransport(SendingTransport):
     """Sends messages on one stream for each peer, and each snapshot on a separate channel.
 
     It belongs to the event loop in which `start` is called, and creates no gRPC objects before.
@@ -95,9 +87,7 @@ class GrpcTransport(Transport):
         *,
         peer_listen_address: str = "",
     ) -> None:
-        self._config = config
-        self._logger = line_logger(logger)
-        self._source = random.Random()
+        super().__init__(config, logger, random.Random(), PeerStream, GrpcSnapshotSender)
         self._addresses = tuple(filter(None, (listen_address, peer_listen_address)))
         self._listeners = [_Listener(listen_address, config, logger)]
         if peer_listen_address:
@@ -106,14 +96,6 @@ class GrpcTransport(Transport):
                 _Listener(peer_listen_address, limited, logger, is_peer_port=True)
             )
         self._limits = CallLimits(config)
-        self._service: PeerApi | None = None
-        self._streams: dict[int, PeerStream] = {}
-        self._snapshots: SnapshotSender | None = None
-        #: The open connections from `connect`, which `stop` closes.
-        self._remotes: set[GrpcRemoteNode] = set()
-        #: The tasks that close the streams to removed peers and to old addresses.
-        self._retiring: set[asyncio.Task[None]] = set()
-        self._stopped = False
         self._expiry = (
             CertificateExpiryMonitor(config.tls, logger) if config.tls is not None else None
         )
@@ -143,45 +125,7 @@ class GrpcTransport(Transport):
             await listener.start(service, self._limits, self._streams)
         if self._expiry is not None:
             self._expiry.start()
-        self._snapshots = SnapshotSender(
-            config=self._config,
-            service=service,
-            source=self._source,
-            logger=self._logger,
-        )
-
-    def update_peers(self, peers: Mapping[int, Peer]) -> None:
-        service, snapshots = self._service, self._snapshots
-        if self._stopped or service is None or snapshots is None:
-            return
-        own_id = service.handshake().from_id
-        wanted = {i: p.address for i, p in peers.items() if i != own_id and p.address}
-        for node_id, stream in list(self._streams.items()):
-            if wanted.get(node_id) != stream.address:
-                del self._streams[node_id]
-                self._retire(stream)
-        for node_id, address in wanted.items():
-            if node_id not in self._streams:
-                self._streams[node_id] = PeerStream(
-                    peer_id=node_id,
-                    address=address,
-                    config=self._config,
-                    service=service,
-                    source=self._source,
-                    logger=self._logger,
-                )
-        snapshots.update_addresses(wanted)
-
-    def send(self, messages: Sequence[Message]) -> None:
-        streams = self._streams
-        for message in messages:
-            if message.msg_type is MessageType.SNAPSHOT:
-                if self._snapshots is not None and not self._stopped:
-                    self._snapshots.enqueue(message)
-                continue
-            stream = streams.get(message.to)
-            if stream is not None:
-                stream.send(message)
+        self._start_sending(service)
 
     def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
         own = self._service.handshake(to_id) if self._service is not None else None
@@ -194,49 +138,18 @@ class GrpcTransport(Transport):
             cluster_uid=own.cluster_uid if own is not None else "",
             caller=own if own is not None and own.from_id != INVALID_ID else None,
             forward=False,
-            on_closed=self._remotes.discard,
+            on_closed=self._forget_remote,
         )
-        self._remotes.add(remote)
+        self._remotes[remote] = None
         return remote
 
-    async def resolve(self, address: str) -> Sequence[str]:
-        host, _, port = address.rpartition(":")
-        try:
-            found = await asyncio.get_running_loop().getaddrinfo(
-                host.strip("[]"), int(port), type=socket.SOCK_STREAM
-            )
-        except OSError as error:
-            raise PeerUnreachable(f"cannot resolve {host}: {error.strerror}") from error
-        hosts = {where[0]: family for family, _, _, _, where in found}
-        return [
-            f"[{ip}]:{port}" if family is socket.AF_INET6 else f"{ip}:{port}"
-            for ip, family in hosts.items()
-        ]
-
     async def stop(self, *, grace: float) -> None:
-        self._stopped = True
         if self._expiry is not None:
             self._expiry.stop()
         deadline = Deadline(grace)
-        streams, self._streams = list(self._streams.values()), {}
-        closing = [stream.close(grace=grace) for stream in streams]
-        if self._snapshots is not None:
-            closing.append(self._snapshots.close())
-        closing += [remote.close() for remote in list(self._remotes)]
-        await asyncio.gather(*closing)
-        if self._retiring:
-            await asyncio.wait(self._retiring, timeout=deadline.remaining())
-            await settle(*self._retiring)
+        await self._stop_sending(deadline)
         remaining = deadline.remaining()
         await asyncio.gather(*(listener.stop(grace=remaining) for listener in self._listeners))
-
-    def _retire(self, stream: PeerStream) -> None:
-        """Close `stream` in the background, after it has sent its queue or timed out."""
-        closing = asyncio.get_running_loop().create_task(
-            stream.close(grace=self._config.request_timeout), name="raftify-retire-peer"
-        )
-        self._retiring.add(closing)
-        closing.add_done_callback(self._retiring.discard)
 
 
 class _Listener:
@@ -259,7 +172,7 @@ class _Listener:
         self.port = 0
 
     async def start(
-        self, service: PeerApi, limits: CallLimits, streams: Mapping[int, PeerStream]
+        self, service: PeerApi, limits: CallLimits, streams: Mapping[int, PeerSender]
     ) -> None:
         addresses = await self._wait_for_own_address()
         # Check the resolved addresses, because even `localhost` can refer to a public address.

@@ -77,7 +77,7 @@ from raftify.transport.interface import (
     PeerApi,
     VerifiedCaller,
 )
-from raftify.transport.outgoing.peer_stream import PeerStream
+from raftify.transport.outgoing.peer_stream import PeerSender
 from raftify.transport.protocol.authorization import (
     authorize,
     certified_handshake,
@@ -129,7 +129,7 @@ class RaftServicer(RaftServiceServicer):
         service: PeerApi,
         limits: CallLimits,
         logger: logging.Logger,
-        streams: Mapping[int, PeerStream],
+        streams: Mapping[int, PeerSender],
         *,
         is_peer_port: bool = False,
     ) -> None:

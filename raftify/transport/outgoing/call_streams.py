@@ -6,7 +6,8 @@ keeps one stream of each kind open, and one task writes the waiting items in bat
 proposals, and the requests for an `Extension`. Its subclass `QueryStream` carries reads. This
 module calls all of these items proposals. The stream opens for the first proposal, and again for
 the first after a failure. While one end reads slowly, the other one pauses between two batches
-(`connection/pacing.py`).
+(`connection/pacing.py`). `ProposalQueue` has the parts that do not depend on gRPC, because a
+program's own network uses them.
 
 Example: proposals A and B were written with the ids 7 and 8, and C still waits in the queue. The
 result of 8 arrives and resolves the future of B. Then the connection breaks. A fails with
@@ -39,6 +40,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import math
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -107,11 +109,9 @@ def request_fields(caller: Caller | None) -> Mapping[str, Any]:
     return {**_OWN_REQUEST, "client_name": name, "client_is_administrator": is_administrator}
 
 
-class ProposalStream:
-    """Sends proposals to the node at `address` and resolves their futures."""
+class ProposalQueue(ABC):
+    """The proposals for the node at `address`, and their futures. A subclass sends the batches."""
 
-    #: The name of the gRPC method.
-    _RPC = "ProposeStream"
     #: The name of one item and of several items, for error messages.
     _ITEM, _ITEMS = "proposal", "proposals"
     #: The error for an item that was sent, and whose result did not arrive.
@@ -119,13 +119,10 @@ class ProposalStream:
     #: The bytes of proposals in one message. A larger proposal is sent alone.
     _BATCH_BYTES = 1 << 20
 
-    def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
+    def __init__(self, address: str, config: Config) -> None:
         self._loop = asyncio.get_running_loop()
         self._address = address
         self._config = config
-        self._dialer = dialer
-        #: The gRPC metadata with which the next stream is opened. An open stream is not affected.
-        self.metadata = metadata
         #: The node's applied index in its latest message of results; see `NodeApi.applied_index`.
         self.applied_index = 0
         #: The size of the largest message that both ends accept. The node sends its limit.
@@ -231,12 +228,134 @@ class ProposalStream:
                 self._fail_unsent(PeerUnreachable(f"sending {self._ITEMS} failed: {error!r}"))
                 raise
 
+    @abstractmethod
     async def _run_stream(self) -> None:
         """Run one stream until it ends.
 
         Raises:
             RaftifyError: the error for the proposals that were not sent.
         """
+
+    def _take_batch(self) -> pb.ProposeBatch:
+        """Move the next proposals from the queue to `_sent`, and return them as one message.
+
+        Proposals that have expired or are too large for the node fail here, so the message can be
+        empty.
+        """
+        unsent = self._unsent
+        batch = pb.ProposeBatch()
+        limit = max_payload_bytes(self._max_bytes)
+        room = min(self._BATCH_BYTES, limit)
+        add = batch.items.add
+        now = self._loop.time()
+        id_before = self._last_id
+        while unsent:
+            data, deadline, future, fields = proposal = unsent[0]
+            size = len(data)
+            if size > room and self._last_id > id_before:
+                break  # the batch is full; its first proposal may have any size
+            unsent.popleft()
+            self._unsent_bytes -= size + _PER_WAITING_BYTES
+            if future.done():
+                continue  # it was cancelled, or has expired
+            if deadline <= now:
+                future.set_exception(self._not_sent_in_time())
+            elif size > limit:
+                future.set_exception(self._too_large(data))
+            else:
+                room -= size + _PER_ITEM_BYTES
+                self._last_id = request_id = self._last_id + 1
+                self._sent[request_id] = proposal
+                # Round up, because 0 would select the node's default. The field has 32 bits.
+                timeout_ms = min(int((deadline - now) * 1000) + 1, 0xFFFFFFFF)
+                if fields is None:
+                    add(request_id=request_id, data=data, timeout_ms=timeout_ms)
+                else:
+                    add(request_id=request_id, data=data, timeout_ms=timeout_ms, **fields)
+        return batch
+
+    def _on_results(self, results: pb.ProposeResults) -> None:
+        """Resolve the futures of the proposals in one message of the node."""
+        self.applied_index = results.applied_index
+        for result in results.results:
+            proposal = self._sent.pop(result.request_id, None)
+            if proposal is None:
+                continue  # its deadline has passed
+            future = proposal[2]
+            if future.done():
+                continue
+            if result.HasField("error"):
+                future.set_exception(error_from_wire(result.error))
+            else:
+                future.set_result(result.result)
+
+    # -- failures ---------------------------------------------------------------------------
+
+    def _fail_unread(self, last_id: int) -> None:
+        """Fail the proposals after the last one that the stopping node has read."""
+        unread = [self._sent.pop(i) for i in list(self._sent) if i > last_id]
+        _fail(unread, PeerUnreachable(f"{self._address} stopped before this {self._ITEM}"))
+
+    def _fail_sent(self, error: RaftifyError) -> None:
+        sent, self._sent = self._sent, {}
+        _fail(sent.values(), error)
+
+    def _fail_unsent(self, error: RaftifyError) -> None:
+        unsent, self._unsent = self._unsent, deque()
+        self._unsent_bytes = 0
+        _fail(unsent, error)
+
+    # -- deadlines --------------------------------------------------------------------------
+
+    def _schedule_sweep(self, deadline: float) -> None:
+        """Set the timer for `deadline`, but at least `_SWEEP_INTERVAL` into the future."""
+        if self._sweep is not None:
+            self._sweep.cancel()
+        self._sweep_time = deadline
+        earliest = self._loop.time() + _SWEEP_INTERVAL
+        self._sweep = self._loop.call_at(max(deadline, earliest), self._expire)
+
+    def _expire(self) -> None:
+        """Fail the proposals whose deadline has passed, and set the timer for the next one."""
+        self._sweep = None
+        self._sweep_time = math.inf
+        now = self._loop.time()
+        late = [i for i, (_, deadline, _, _) in self._sent.items() if deadline <= now]
+        _fail(
+            map(self._sent.pop, late),
+            DeadlineExceeded(
+                f"{self._address} did not respond to a {self._ITEM} before its deadline"
+            ),
+        )
+        deadlines = [deadline for _, deadline, _, _ in self._sent.values()]
+        # Expired proposals stay in the queue. `_take_batch` skips them.
+        for _, deadline, future, _ in self._unsent:
+            if deadline > now:
+                deadlines.append(deadline)
+            elif not future.done():
+                future.set_exception(self._not_sent_in_time())
+        if deadlines:
+            self._schedule_sweep(min(deadlines))
+
+    def _not_sent_in_time(self) -> PeerUnreachable:
+        return PeerUnreachable(
+            f"a {self._ITEM} to {self._address} was not sent before its deadline"
+        )
+
+
+class ProposalStream(ProposalQueue):
+    """Sends proposals to the node at `address` on a gRPC stream."""
+
+    #: The name of the gRPC method.
+    _RPC = "ProposeStream"
+
+    def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
+        super().__init__(address, config)
+        self._dialer = dialer
+        #: The gRPC metadata with which the next stream is opened. An open stream is not affected.
+        self.metadata = metadata
+
+    async def _run_stream(self) -> None:
         stub = await self._dialer.stub(timeout=self._config.request_timeout)
         limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
         call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, limit))
@@ -303,44 +422,6 @@ class ProposalStream:
                 self._wake.clear()
                 await self._wake.wait()
 
-    def _take_batch(self) -> pb.ProposeBatch:
-        """Move the next proposals from the queue to `_sent`, and return them as one message.
-
-        Proposals that have expired or are too large for the node fail here, so the message can be
-        empty.
-        """
-        unsent = self._unsent
-        batch = pb.ProposeBatch()
-        limit = max_payload_bytes(self._max_bytes)
-        room = min(self._BATCH_BYTES, limit)
-        add = batch.items.add
-        now = self._loop.time()
-        id_before = self._last_id
-        while unsent:
-            data, deadline, future, fields = proposal = unsent[0]
-            size = len(data)
-            if size > room and self._last_id > id_before:
-                break  # the batch is full; its first proposal may have any size
-            unsent.popleft()
-            self._unsent_bytes -= size + _PER_WAITING_BYTES
-            if future.done():
-                continue  # it was cancelled, or has expired
-            if deadline <= now:
-                future.set_exception(self._not_sent_in_time())
-            elif size > limit:
-                future.set_exception(self._too_large(data))
-            else:
-                room -= size + _PER_ITEM_BYTES
-                self._last_id = request_id = self._last_id + 1
-                self._sent[request_id] = proposal
-                # Round up, because 0 would select the node's default. The field has 32 bits.
-                timeout_ms = min(int((deadline - now) * 1000) + 1, 0xFFFFFFFF)
-                if fields is None:
-                    add(request_id=request_id, data=data, timeout_ms=timeout_ms)
-                else:
-                    add(request_id=request_id, data=data, timeout_ms=timeout_ms, **fields)
-        return batch
-
     async def _read(self, call: _Call, pacer: Pacer, receipts: Receipts) -> None:
         """Resolve futures until the stream ends."""
         # `call.read` would drop received results as soon as a write has failed.
@@ -350,23 +431,10 @@ class ProposalStream:
                     self._fail_sent(self._LOST(f"the response of {self._address} cannot be read"))
                     call.cancel()
                     return
-                self.applied_index = results.applied_index
                 pacer.on_receipt(results.receipt)
                 if results.results:
                     receipts.on_batch()
-                for result in results.results:
-                    proposal = self._sent.pop(result.request_id, None)
-                    if proposal is None:
-                        continue  # its deadline has passed
-                    future = proposal[2]
-                    if future.done():
-                        continue
-                    if result.HasField("error"):
-                        future.set_exception(error_from_wire(result.error))
-                    else:
-                        future.set_result(result.result)
-
-    # -- failures ---------------------------------------------------------------------------
+                self._on_results(results)
 
     def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
         """Fail the sent proposals after the end of the stream.
@@ -378,65 +446,14 @@ class ProposalStream:
         stream = f"the {self._ITEM} stream to {self._address}"
         typed = typed_error_in(error) if error is not None else None
         if error is not None and isinstance(typed, NodeStopped):
-            self._fail_unread(error)
+            for key, last_id in error.trailing_metadata() or ():
+                if key == LAST_REQUEST_KEY and last_id.isdigit():
+                    self._fail_unread(int(last_id))
         self._fail_sent(self._LOST(f"{stream} failed before the response arrived ({how})"))
         if typed is None or isinstance(typed, NodeStopped):
             # The waiting proposals had no effect, so their callers can try another node.
             raise PeerUnreachable(f"{stream} failed before this {self._ITEM} ({how})")
         raise typed
-
-    def _fail_unread(self, status: grpc.aio.AioRpcError) -> None:
-        """Fail the proposals after the last one that the stopping node has read."""
-        for key, last_id in status.trailing_metadata() or ():
-            if key == LAST_REQUEST_KEY and last_id.isdigit():
-                unread = [self._sent.pop(i) for i in list(self._sent) if i > int(last_id)]
-                _fail(unread, PeerUnreachable(f"{self._address} stopped before this {self._ITEM}"))
-
-    def _fail_sent(self, error: RaftifyError) -> None:
-        sent, self._sent = self._sent, {}
-        _fail(sent.values(), error)
-
-    def _fail_unsent(self, error: RaftifyError) -> None:
-        unsent, self._unsent = self._unsent, deque()
-        self._unsent_bytes = 0
-        _fail(unsent, error)
-
-    # -- deadlines --------------------------------------------------------------------------
-
-    def _schedule_sweep(self, deadline: float) -> None:
-        """Set the timer for `deadline`, but at least `_SWEEP_INTERVAL` into the future."""
-        if self._sweep is not None:
-            self._sweep.cancel()
-        self._sweep_time = deadline
-        earliest = self._loop.time() + _SWEEP_INTERVAL
-        self._sweep = self._loop.call_at(max(deadline, earliest), self._expire)
-
-    def _expire(self) -> None:
-        """Fail the proposals whose deadline has passed, and set the timer for the next one."""
-        self._sweep = None
-        self._sweep_time = math.inf
-        now = self._loop.time()
-        late = [i for i, (_, deadline, _, _) in self._sent.items() if deadline <= now]
-        _fail(
-            map(self._sent.pop, late),
-            DeadlineExceeded(
-                f"{self._address} did not respond to a {self._ITEM} before its deadline"
-            ),
-        )
-        deadlines = [deadline for _, deadline, _, _ in self._sent.values()]
-        # Expired proposals stay in the queue. `_take_batch` skips them.
-        for _, deadline, future, _ in self._unsent:
-            if deadline > now:
-                deadlines.append(deadline)
-            elif not future.done():
-                future.set_exception(self._not_sent_in_time())
-        if deadlines:
-            self._schedule_sweep(min(deadlines))
-
-    def _not_sent_in_time(self) -> PeerUnreachable:
-        return PeerUnreachable(
-            f"a {self._ITEM} to {self._address} was not sent before its deadline"
-        )
 
 
 class QueryStream(ProposalStream):

@@ -11,6 +11,8 @@ Raft repeats what gets lost. So `send` drops a message if the queue is full, or 
 is too large. The stream then reports the peer as unreachable, at most four times a second. A leader
 reacts with one append at a time, until the peer answers.
 
+`PeerSender` has the parts that do not depend on gRPC, because a program's own network uses them.
+
 Example: the leader queues three appends for node 2 while the previous write is still running. The
 task sends all three in one batch. Then node 2 stops, and the stream ends. `ReconnectPolicy` decides
 how long the task pauses, whether the queue is cleared, and what is logged and reported. When node 2
@@ -34,9 +36,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from abc import ABC, abstractmethod
 from collections import deque
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import grpc
 
@@ -96,7 +99,7 @@ class SendQueue:
     """
 
     def __init__(self, max_bytes: int) -> None:
-        #: Each new message sets it. `PeerStream` also sets it to wake its task for other reasons.
+        #: Each new message sets it. `PeerSender` also sets it to wake its task for other reasons.
         self.filled = asyncio.Event()
         self._max_bytes = max_bytes
         self._max_messages = max_bytes // _BYTES_PER_MESSAGE
@@ -158,8 +161,8 @@ UNREACHABLE_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELL
 _Call = grpc.aio.StreamUnaryCall[bytes, pb.Empty | None]
 
 
-class PeerStream:
-    """Sends messages to one peer in order.
+class PeerSender(ABC):
+    """Sends messages to one peer in order. A subclass connects and writes them.
 
     `send` also queues while the peer is unreachable. `ReconnectPolicy` decides after each failed
     attempt whether the queue is cleared.
@@ -187,7 +190,6 @@ class PeerStream:
         self._handshake = service.handshake(peer_id)
         self._name = node_label(peer_id, self._handshake.to_name, address)
         self._config = config
-        self._dialer = Dialer(address, config, name=self._handshake.to_name)
         self._service = service
         self._latencies = service.latencies
         #: The one waiting message whose time until its write is measured, and when it was queued.
@@ -196,15 +198,9 @@ class PeerStream:
         self._logger = logger
         self._loop = asyncio.get_running_loop()
         self._queue = SendQueue(config.max_send_queue_bytes)
-        # A pause also holds heartbeats. It must cause no election if only the receipts are late.
-        self._pacer = Pacer(self._queue.filled.set, max_pause=config.election_timeout / 2)
-        self._receipts = Receipts(self._queue.filled.set)
-        #: The size of the largest gRPC message that both ends accept. The peer sends its limit.
-        self._max_bytes = config.max_grpc_message_bytes
         self._closing = False
         #: True if the peer has ever accepted a stream. It selects the wording of the log.
         self._was_connected = False
-        self._last_attempt_failed_in_tls = False
         self._policy = ReconnectPolicy()
         #: Set if the peer has connected to this node since the last attempt began.
         self._contacted = asyncio.Event()
@@ -232,10 +228,8 @@ class PeerStream:
         """Shorten the pause before the next attempt: the peer has just connected to this node."""
         self._contacted.set()
 
-    def on_read(self, batches: int, receipt: int) -> None:
+    def on_read(self, batches: int, receipt: int) -> None:  # noqa: B027 - only gRPC needs it
         """Record that this node has read `batches` from the peer, and the peer `receipt`."""
-        self._receipts.on_read(batches)
-        self._pacer.on_receipt(receipt)
 
     async def close(self, *, grace: float) -> None:
         """Send the queued messages for at most `grace` seconds, then stop.
@@ -252,25 +246,16 @@ class PeerStream:
 
     async def _run(self) -> None:
         """Connect, send and pause, again and again until `close`."""
-        name = self._handshake.to_name
-        try:
-            while not self._closing:
-                self._contacted.clear()
-                # With TLS, the dialer checks the machine name of the peer. A joining node learns
-                # that name late, and then needs a new dialer.
-                if name != (known := self._service.handshake(self._peer_id).to_name):
-                    await self._dialer.close()
-                    name, self._dialer = known, Dialer(self.address, self._config, name=known)
-                try:
-                    pause = await self._connect_and_send()
-                except Exception:
-                    # A bug in one stream must not stop the node's communication with this peer.
-                    self._logger.exception("sending to %s failed, reconnecting", self._name)
-                    pause = self._on_connection_lost("internal error")
-                if not self._closing:
-                    await self._pause(*pause)
-        finally:
-            await self._dialer.close()
+        while not self._closing:
+            self._contacted.clear()
+            try:
+                pause = await self._connect_and_send()
+            except Exception:
+                # A bug in one stream must not stop the node's communication with this peer.
+                self._logger.exception("sending to %s failed, reconnecting", self._name)
+                pause = self._on_connection_lost("internal error")
+            if not self._closing:
+                await self._pause(*pause)
 
     async def _pause(self, shortest: float, longest: float) -> None:
         """Wait for a random time, but only for `shortest` if the peer connects to this node."""
@@ -280,8 +265,133 @@ class PeerStream:
             async with asyncio.timeout(delay - shortest):
                 await self._contacted.wait()
 
+    @abstractmethod
     async def _connect_and_send(self) -> Pause:
         """Connect, and run one stream; return the pause before the next attempt."""
+
+    def _batch_bytes(self) -> int:
+        # The peer hears nothing until a batch is complete. So a slow link needs smaller ones.
+        wanted = max(2 * self._config.raft_config.max_size_per_msg, _MIN_BATCH_BYTES)
+        return min(wanted, _BATCH_BYTES)
+
+    def _take_start_time(self, batch: list[Message]) -> float | None:
+        """Return the time at which the timed message was queued, if `batch` ends its measurement.
+
+        The latency of one message at a time is measured, from `send` to the end of its write. If
+        that message was lost when the queue was cleared, no batch contains it. So the batch that
+        empties the queue also ends the measurement.
+        """
+        timed = self._timed
+        if timed is None or (self._queue and id(timed[0]) not in map(id, batch)):
+            return None
+        self._timed = None
+        return timed[1]
+
+    def _needs_new_handshake(self) -> bool:
+        """Return True if the stream must be opened again, so that both ends repeat their checks.
+
+        A joining node learns the cluster UID and the store ids while its stream is open. After the
+        feature level was raised, a peer of an older release must reject this node.
+        """
+        current = self._service.handshake(self._peer_id)
+        if current is not self._handshake and current != self._handshake:
+            return True
+        self._handshake = current  # an equal object: the next check needs only `is`
+        return False
+
+    # -- events -----------------------------------------------------------------------------
+
+    def _on_too_large(self, message: Message, size: int) -> None:
+        """Log a message that can never be sent. Raft repeats it, so log only once a minute."""
+        now = self._loop.time()
+        if self._too_large_logged_at is None or now > self._too_large_logged_at + REPEAT_INTERVAL:
+            self._too_large_logged_at = now
+            self._logger.error(
+                "dropped a %s message of %d bytes for %s: it exceeds Config.max_send_queue_bytes "
+                "(%d) and Config.max_grpc_message_bytes (%d); increase one of them on all nodes",
+                message.msg_type.name,
+                size,
+                self._name,
+                self._config.max_send_queue_bytes,
+                self._config.max_grpc_message_bytes,
+            )
+
+    def _on_dropped(self) -> None:
+        """Report a message that `send` has dropped."""
+        if self._policy.may_report_unreachable(self._loop.time()):
+            self._service.report_unreachable(self._peer_id, is_connected=self._policy.is_connected)
+
+    def _on_connected(self) -> None:
+        # While stream errors repeat, each attempt connects and soon fails again. A stream that is
+        # reopened for a new handshake is no news for an operator either.
+        is_reopened = self._was_connected and self._policy.is_connected
+        level = logging.DEBUG if self._policy.has_stream_errors or is_reopened else logging.INFO
+        self._logger.log(level, "connected to %s", self._name)
+        self._was_connected = True
+        self._timed = None
+        self._policy.on_connected()
+
+    def _on_refused(self, error: PeerRejected | PermissionDenied) -> Pause:
+        reaction = self._policy.on_refused(error, self._loop.time())
+        if reaction.log:
+            self._log_lost_connection(str(error), logging.DEBUG)
+        return self._carry_out(reaction)
+
+    def _on_stream_error(self, reason: str) -> Pause:
+        reaction = self._policy.on_stream_error(reason, self._loop.time())
+        if reaction.log:
+            self._logger.warning("%s closed the message stream: %s", self._name, reason)
+        return self._carry_out(reaction)
+
+    def _on_connection_lost(self, reason: str) -> Pause:
+        reaction = self._policy.on_connection_lost(self._loop.time())
+        if reaction.log:
+            self._log_lost_connection(reason, logging.INFO)
+        return self._carry_out(reaction)
+
+    def _log_lost_connection(self, reason: str, level: int) -> None:
+        event = "lost connection to" if self._was_connected else "cannot connect yet to"
+        self._logger.log(level, "%s %s: %s", event, self._name, reason)
+
+    def _carry_out(self, reaction: Reaction) -> Pause:
+        carry_out(reaction, self._queue, self._service, self._peer_id)
+        return reaction.pause
+
+
+class PeerStream(PeerSender):
+    """Sends messages to one peer over gRPC. It has the arguments of `PeerSender`."""
+
+    def __init__(self, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        config, wake = self._config, self._queue.filled.set
+        #: The machine name that `_dialer` requires in the certificate of the peer.
+        self._dialed_name = self._handshake.to_name
+        self._dialer = Dialer(self.address, config, name=self._dialed_name)
+        # A pause also holds heartbeats. It must cause no election if only the receipts are late.
+        self._pacer = Pacer(wake, max_pause=config.election_timeout / 2)
+        self._receipts = Receipts(wake)
+        #: The size of the largest gRPC message that both ends accept. The peer sends its limit.
+        self._max_bytes = config.max_grpc_message_bytes
+        self._last_attempt_failed_in_tls = False
+
+    def on_read(self, batches: int, receipt: int) -> None:
+        self._receipts.on_read(batches)
+        self._pacer.on_receipt(receipt)
+
+    async def _run(self) -> None:
+        try:
+            await super()._run()
+        finally:
+            await self._dialer.close()
+
+    async def _connect_and_send(self) -> Pause:
+        # With TLS, the dialer checks the machine name of the peer. A joining node learns that name
+        # late, and then needs a new dialer.
+        name = self._service.handshake(self._peer_id).to_name
+        if name != self._dialed_name:
+            await self._dialer.close()
+            self._dialer = Dialer(self.address, self._config, name=name)
+            self._dialed_name = name
         is_repeated, self._last_attempt_failed_in_tls = self._last_attempt_failed_in_tls, False
         try:
             await self._dialer.renew_certificates()
@@ -339,9 +449,7 @@ class PeerStream:
         pacer = self._pacer
         receipts = self._receipts
         message_bytes = max_payload_bytes(self._max_bytes)
-        # The peer hears nothing until a batch is complete. So a slow link needs smaller ones.
-        wanted = max(2 * self._config.raft_config.max_size_per_msg, _MIN_BATCH_BYTES)
-        batch_bytes = min(wanted, _BATCH_BYTES, message_bytes)
+        batch_bytes = min(self._batch_bytes(), message_bytes)
         if (schemas := self._handshake.entry_schemas) is not None:
             for part in split(pack_schemas(schemas), message_bytes):
                 await write(call, part)
@@ -356,62 +464,15 @@ class PeerStream:
                 return
             if batch := queue.take(batch_bytes):
                 pacer.on_batch(is_full=bool(queue))
-            # The latency of one message at a time is measured, from `send` to the end of its
-            # write. If that message was lost when the queue was cleared, no batch contains it.
-            # So the batch that empties the queue also ends the measurement.
-            start = None
-            if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
-                start = timed[1]
-                self._timed = None
+            start = self._take_start_time(batch)
             for part in split(pack_batch(batch, receipts.take()), message_bytes):
                 await write(call, part)
             if start is not None:
                 self._latencies.send.observe_since(start)
 
     def _needs_new_handshake(self) -> bool:
-        """Return True if the stream must be opened again, so that both ends repeat their checks.
-
-        A joining node learns the cluster UID and the store ids while its stream is open. After the
-        feature level was raised, a peer of an older release must reject this node. A revoked
-        certificate also ends the stream.
-        """
-        current = self._service.handshake(self._peer_id)
-        if current is not self._handshake and current != self._handshake:
-            return True
-        self._handshake = current  # an equal object: the next check needs only `is`
-        return self._dialer.is_revoked()
-
-    # -- events -----------------------------------------------------------------------------
-
-    def _on_too_large(self, message: Message, size: int) -> None:
-        """Log a message that can never be sent. Raft repeats it, so log only once a minute."""
-        now = self._loop.time()
-        if self._too_large_logged_at is None or now > self._too_large_logged_at + REPEAT_INTERVAL:
-            self._too_large_logged_at = now
-            self._logger.error(
-                "dropped a %s message of %d bytes for %s: it exceeds Config.max_send_queue_bytes "
-                "(%d) and Config.max_grpc_message_bytes (%d); increase one of them on all nodes",
-                message.msg_type.name,
-                size,
-                self._name,
-                self._config.max_send_queue_bytes,
-                self._config.max_grpc_message_bytes,
-            )
-
-    def _on_dropped(self) -> None:
-        """Report a message that `send` has dropped."""
-        if self._policy.may_report_unreachable(self._loop.time()):
-            self._service.report_unreachable(self._peer_id, is_connected=self._policy.is_connected)
-
-    def _on_connected(self) -> None:
-        # While stream errors repeat, each attempt connects and soon fails again. A stream that is
-        # reopened for a new handshake is no news for an operator either.
-        is_reopened = self._was_connected and self._policy.is_connected
-        level = logging.DEBUG if self._policy.has_stream_errors or is_reopened else logging.INFO
-        self._logger.log(level, "connected to %s", self._name)
-        self._was_connected = True
-        self._timed = None
-        self._policy.on_connected()
+        """Also return True after a certificate of the connection was revoked."""
+        return super()._needs_new_handshake() or self._dialer.is_revoked()
 
     def _on_end(self, error: grpc.aio.AioRpcError | None) -> Pause:
         """React to the end of a stream. `error` is None if the peer has ended it normally."""
@@ -421,36 +482,16 @@ class PeerStream:
             return self._on_connection_lost("it closed the stream")
         typed = typed_error_in(error)
         if isinstance(typed, PeerRejected | PermissionDenied):
-            reaction = self._policy.on_refused(typed, self._loop.time())
-            if reaction.log:
-                self._log_lost_connection(str(typed), logging.DEBUG)
-            return self._carry_out(reaction)
+            return self._on_refused(typed)
         if error.code() in UNREACHABLE_CODES:
             return self._on_connection_lost(describe(error))
-        reaction = self._policy.on_stream_error(describe(error), self._loop.time())
-        if reaction.log:
-            self._logger.warning("%s closed the message stream: %s", self._name, describe(error))
-        return self._carry_out(reaction)
+        return self._on_stream_error(describe(error))
 
     def _on_tls_failure(self, error: TransportError) -> Pause:
         reaction = self._policy.on_tls_failure(str(error), self._loop.time())
         if reaction.log:
             self._logger.warning("TLS connection to %s failed: %s", self._name, str(error))
         return self._carry_out(reaction)
-
-    def _on_connection_lost(self, reason: str) -> Pause:
-        reaction = self._policy.on_connection_lost(self._loop.time())
-        if reaction.log:
-            self._log_lost_connection(reason, logging.INFO)
-        return self._carry_out(reaction)
-
-    def _log_lost_connection(self, reason: str, level: int) -> None:
-        event = "lost connection to" if self._was_connected else "cannot connect yet to"
-        self._logger.log(level, "%s %s: %s", event, self._name, reason)
-
-    def _carry_out(self, reaction: Reaction) -> Pause:
-        carry_out(reaction, self._queue, self._service, self._peer_id)
-        return reaction.pause
 
 
 def carry_out(reaction: Reaction, queue: SendQueue, service: PeerApi, peer_id: int) -> None:

@@ -7,7 +7,8 @@ snapshot's file in chunks, each with its offset and a checksum. A thread reads t
 The leader sends no entries to a peer while a snapshot for that peer is pending. So the result of a
 transfer must be reported to the node, or the peer could wait forever. Success means that the peer
 has received the snapshot, not that it has installed it. `SnapshotQueue` orders the transfers and
-reports their results, also in the simulation. `SnapshotSender` adds the gRPC call.
+reports their results, also in the simulation. `SnapshotSender` adds the file and the log, and
+`GrpcSnapshotSender` the gRPC call.
 
 Example: snapshot 100 is on its way to node 3, and Raft asks for snapshot 150, then for 200. Only
 200 waits. The transfer of 100 fails, the failure is reported, and after a pause of about half a
@@ -172,7 +173,7 @@ _Call = grpc.aio.StreamUnaryCall[pb.SnapshotChunk, pb.SnapshotReceipt | None]
 
 
 class SnapshotSender(SnapshotQueue):
-    """Sends snapshots over gRPC."""
+    """Opens the file of each snapshot, and logs the result. A subclass sends the chunks."""
 
     def __init__(
         self,
@@ -222,11 +223,46 @@ class SnapshotSender(SnapshotQueue):
         return False
 
     async def _transfer(self, peer_id: int, message: Message, snapshot: Snapshot) -> int:
-        """Open the file and a connection, and send the snapshot; return its size in bytes."""
-        async with AsyncExitStack() as stack:
-            file = await self._open(snapshot)
+        """Open the file, and send the snapshot; return its size in bytes."""
+        file = await self._open(snapshot)
+        try:
+            return await self._upload(peer_id, message, file)
+        except _Unreadable as error:
+            raise self._damaged(snapshot, error.reason) from error
+        finally:
             if file is not None:
-                stack.callback(file.close_soon)
+                file.close_soon()
+
+    @abstractmethod
+    async def _upload(self, peer_id: int, message: Message, file: SharedFile | None) -> int:
+        """Send the header and the chunks; return the number of bytes that the receiver has."""
+
+    async def _open(self, snapshot: Snapshot) -> SharedFile | None:
+        """Open the file of `snapshot` on a thread. Return None if the snapshot has no file."""
+        opening = run_in_pool(None, self._service.open_snapshot, snapshot)
+        try:
+            file = await asyncio.shield(opening)
+        except asyncio.CancelledError:
+            # The thread may still open the file, which then has to be closed.
+            opening.add_done_callback(_close_opened)
+            raise
+        except StorageCorrupted as error:
+            raise self._damaged(snapshot, error) from error
+        return None if file is None else SharedFile(file)
+
+    def _damaged(self, snapshot: Snapshot, reason: Exception) -> StorageCorrupted:
+        """Report that this node's snapshot file is unreadable; return the exception to raise."""
+        self._service.report_damaged_snapshot(snapshot, reason)
+        if isinstance(reason, StorageCorrupted):
+            return reason
+        return StorageCorrupted(f"the snapshot's file cannot be read: {reason}")
+
+
+class GrpcSnapshotSender(SnapshotSender):
+    """Sends each snapshot on a new gRPC connection."""
+
+    async def _upload(self, peer_id: int, message: Message, file: SharedFile | None) -> int:
+        async with AsyncExitStack() as stack:
             handshake = self._service.handshake(peer_id)
             dialer = Dialer(self.addresses[peer_id], self._config, name=handshake.to_name)
             stack.push_async_callback(dialer.close)
@@ -240,36 +276,14 @@ class SnapshotSender(SnapshotQueue):
             stack.callback(call.cancel)
             try:
                 return await self._stream(call, message, file)
-            except _Unreadable as error:
-                raise self._damaged(snapshot, error.reason) from error
             except (grpc.aio.AioRpcError, StreamEnded):
                 status = await final_status(call)
                 if status is None:
                     raise TransportError("the receiver ended the transfer early") from None
                 raise typed_error_in(status) or PeerUnreachable(describe(status)) from None
 
-    async def _open(self, snapshot: Snapshot) -> _SharedFile | None:
-        """Open the file of `snapshot` on a thread. Return None if the snapshot has no file."""
-        opening = run_in_pool(None, self._service.open_snapshot, snapshot)
-        try:
-            file = await asyncio.shield(opening)
-        except asyncio.CancelledError:
-            # The thread may still open the file, which then has to be closed.
-            opening.add_done_callback(_close_opened)
-            raise
-        except StorageCorrupted as error:
-            raise self._damaged(snapshot, error) from error
-        return None if file is None else _SharedFile(file)
-
-    def _damaged(self, snapshot: Snapshot, reason: Exception) -> StorageCorrupted:
-        """Report that this node's snapshot file is unreadable; return the exception to raise."""
-        self._service.report_damaged_snapshot(snapshot, reason)
-        if isinstance(reason, StorageCorrupted):
-            return reason
-        return StorageCorrupted(f"the snapshot's file cannot be read: {reason}")
-
-    async def _stream(self, call: _Call, message: Message, file: _SharedFile | None) -> int:
-        """Send the header and the chunks; return the number of bytes that the receiver has.
+    async def _stream(self, call: _Call, message: Message, file: SharedFile | None) -> int:
+        """Write the snapshot to `call`.
 
         The next chunk is read only after gRPC has taken the previous one, so a slow receiver does
         not fill the memory of this node.
@@ -283,13 +297,8 @@ class SnapshotSender(SnapshotQueue):
             negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
         )
         chunk_bytes = min(self._config.snapshot_chunk_bytes, max_chunk_bytes)
-        offset = 0
-        while file is not None:
-            data, crc32 = await run_in_pool(None, file.read, chunk_bytes)
-            if not data:
-                break
-            await _write(call, pb.SnapshotChunk(offset=offset, data=data, crc32=crc32))
-            offset += len(data)
+        while file is not None and (chunk := await file.next_chunk(chunk_bytes)):
+            await _write(call, chunk)
         await finish_writing(call)
         receipt = await call
         if receipt is None:
@@ -319,7 +328,7 @@ def _close_opened(opening: asyncio.Future[BinaryIO | None]) -> None:
     if not opening.cancelled() and opening.exception() is None:
         file = opening.result()
         if file is not None:
-            _SharedFile(file).close_soon()
+            SharedFile(file).close_soon()
 
 
 class _Unreadable(Exception):
@@ -334,21 +343,29 @@ class _Unreadable(Exception):
         self.reason = reason
 
 
-class _SharedFile:
+class SharedFile:
     """A file that a thread reads. It can be closed without waiting for a read in progress."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
+        self._offset = 0
         self._lock = threading.Lock()
         #: No thread could start for `close_soon`, so a read in progress must close the file.
         self._must_close = False
 
-    def read(self, size: int) -> tuple[bytes, int]:
-        """Return the next bytes and their CRC-32. Called on a thread.
+    async def next_chunk(self, size: int) -> pb.SnapshotChunk | None:
+        """Return a chunk with up to `size` bytes, or None at the end of the file.
 
         Raises:
             _Unreadable: the read failed, or the data is damaged.
         """
+        data, crc32 = await run_in_pool(None, self._read, size)
+        chunk = pb.SnapshotChunk(offset=self._offset, data=data, crc32=crc32)
+        self._offset += len(data)
+        return chunk if data else None
+
+    def _read(self, size: int) -> tuple[bytes, int]:
+        """Return the next bytes and their CRC-32. Called on a thread."""
         try:
             with self._lock:
                 data = self._file.read(size)
