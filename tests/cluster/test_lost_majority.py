@@ -154,7 +154,7 @@ async def test_a_node_whose_log_was_set_aside_joins_again(tmp_path: Path) -> Non
         del cluster.nodes[3]
         set_aside_log(removed.log_dir)
         with pytest.raises(StorageIdentityMismatch, match="must not create a new cluster"):
-            cluster.start(int(removed.id), removed.address, removed.log_dir)
+            cluster.start(1, removed.address, removed.log_dir)  # only node 1 creates a cluster
         again = await cluster.join(first_node, removed.address)
         assert (again.id, again.log_dir) == (4, removed.log_dir)
         await cluster.wait_until_applied()

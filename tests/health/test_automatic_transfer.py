@@ -550,11 +550,15 @@ async def test_a_leader_that_is_stuck_in_a_snapshot_is_replaced(
         await taking
 
 
-@simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
+class QueriedTally(PlainTally):
+    def query(self, _data: bytes) -> bytes:
+        return " ".join(self.order).encode()
+
+
+@simulated(machine=QueriedTally, raft_config=FEW_HEARTBEATS)
 async def test_calls_do_not_wait_for_the_stuck_apply_of_a_former_leader(
-    cluster: SimulatedCluster[Tally], monkeypatch: pytest.MonkeyPatch
+    cluster: SimulatedCluster[Tally],
 ) -> None:
-    monkeypatch.setattr(PlainTally, "query", lambda machine, _: " ".join(machine.order).encode())
     old, other = cluster.nodes[1], cluster.nodes[2]
     async with cluster.client() as client, asyncio.timeout(5):
         session = client.session()
