@@ -147,6 +147,7 @@ check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=start SEEDS=200
 	$(MAKE) sim KIND=rollout SEEDS=200
 	$(MAKE) sim KIND=full SEEDS=100
+	$(MAKE) sim KIND=network SEEDS=50
 
 check-chaos: $(VENV)/.integration ## faults of processes, network and disks, with three nodes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) --sizes 3 --cycles 100 --power-rounds 0 $(ARGS)

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import argparse
 import sys
+from dataclasses import replace
 
+import aiohttp
+
+from examples.kvstore.log_store import SqliteStore
+from examples.kvstore.network import HttpNetwork
 from examples.kvstore.store import KvStore
 from examples.kvstore.web import KvApi
 from examples.support.program import (
+    START_SECONDS,
     add_common_options,
     add_node_options,
     listen,
-    raft_addr_of,
+    log_dir_of,
     run_program,
-    start_node,
 )
-from examples.support.web import serve_http
-from raftify import Config
+from examples.support.web import announce, serving
+from raftify import Config, KeyValueStorage, Raft
 
 LOG_PREFIX = "./logs/kvstore-"
 
@@ -39,16 +44,45 @@ def main() -> int:
 
 
 async def run(arguments: argparse.Namespace) -> None:
+    with listen("--http-addr", arguments.http_addr) as listener:
+        async with aiohttp.ClientSession() as session:
+            raft = create_node(arguments, HttpNetwork(session))
+            app = KvApi(raft, arguments.http_addr).create_app()
+            # The server starts first and stops last, because the node needs it to hear the others.
+            async with serving(app, listener), raft:
+                if arguments.cluster:
+                    await raft.ready(timeout=START_SECONDS)
+                announce(raft, listener)
+                await raft.wait_until_stopped()
+
+
+def create_node(arguments: argparse.Namespace, network: HttpNetwork) -> Raft[KvStore]:
+    """Return a node with this example's own storage and network. A node with data resumes."""
+    address = arguments.http_addr
+    log_dir = log_dir_of(arguments, address)
+    secret = Config.load().secret
     config = Config(
-        tls=Config.load().tls,
+        secret=secret,
+        # On loopback, the route /raft needs no more protection than the other routes.
+        insecure=not secret and address.startswith(("127.", "localhost:")),
         tick_interval=arguments.tick,
         cluster_id=arguments.cluster_id,
         snapshot_entries=arguments.snapshot_entries,
     )
-    with listen("--http-addr", arguments.http_addr) as listener:
-        async with start_node(KvStore(), arguments, config) as raft:
-            api = KvApi(raft, raft_addr_of(arguments), arguments.http_addr)
-            await serve_http(raft, api.create_app(), listener)
+    if arguments.cluster:
+        return Raft.open(
+            KvStore(),
+            address=address,
+            cluster=arguments.cluster,
+            data_dir=log_dir,
+            backend=SqliteStore,
+            network=network,
+            config=config,
+        )
+    # No node is in `initial_peers`, so each new node waits for /init or /add-learner.
+    config = replace(config, initial_peers={})
+    storage = KeyValueStorage.create(SqliteStore, log_dir, config)
+    return Raft.bootstrap(arguments.id, address, storage, KvStore(), config, network=network)
 
 
 if __name__ == "__main__":

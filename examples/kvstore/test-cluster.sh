@@ -2,7 +2,9 @@
 # Tests a kvstore cluster with curl: writes and reads, kills the leader and restarts it.
 source "$(dirname "$0")/../support/testing.sh"
 
-start() { run "$1" examples.kvstore --cluster "$cluster" --http-addr "${http[$1]}"; }
+start() {
+  run "$1" examples.kvstore --cluster "${http[1]},${http[2]},${http[3]}" --http-addr "${http[$1]}"
+}
 leader_of() { call GET "$1" /metrics | field current_leader; }
 responds() { call GET "$1" /metrics; }
 # reads NODE KEY VALUE: succeeds if the node has this value

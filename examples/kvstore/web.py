@@ -11,6 +11,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from examples.kvstore.commands import Command
+from examples.kvstore.network import raft_route
 from examples.kvstore.responses import LEADER_HEADER, result_response
 from examples.kvstore.store import KvStore
 from examples.kvstore.validation import parse_key, parse_write
@@ -22,11 +23,11 @@ from raftify.errors import NoLeader, OutcomeUnknown, RaftifyError
 
 
 class KvApi:
-    """The HTTP API of one node. `raft_addr` and `http_addr` are the addresses of this node."""
+    """The HTTP API of one node, which listens on `address`."""
 
-    def __init__(self, raft: Raft[KvStore], raft_addr: str, http_addr: str) -> None:
+    def __init__(self, raft: Raft[KvStore], address: str) -> None:
         self._raft = raft
-        self._cluster = ClusterApi(raft, raft_addr, http_addr)
+        self._cluster = ClusterApi(raft, address, address)
         # It repeats an entry if the leader fails, and the state machine receives the entry once.
         self._session = raft.session()
 
@@ -38,6 +39,7 @@ class KvApi:
                 Route("/read", self.read, methods=["POST"]),
                 Route("/linearizable-read", self.linearizable_read, methods=["POST"]),
                 *self._cluster.routes(),
+                raft_route(self._raft),
             ],
             middleware=[Middleware(BaseHTTPMiddleware, dispatch=self.add_leader_header)],
             exception_handlers={

@@ -12,6 +12,7 @@ from examples.support.cluster_api import ClusterApi
 from examples.support.program import (
     add_common_options,
     add_node_options,
+    add_raft_addr,
     listen,
     raft_addr_of,
     run_program,
@@ -27,6 +28,7 @@ def main() -> int:
     """Return the exit code, see `examples.support.program`."""
     parser = argparse.ArgumentParser(prog="python -m examples.matchengine", description=__doc__)
     add_node_options(parser, log_prefix=LOG_PREFIX)
+    add_raft_addr(parser)
     parser.add_argument(
         "--snapshot-entries", type=int, default=100_000, metavar="COUNT",
         help="create a snapshot after this number of log entries; 0 disables it",

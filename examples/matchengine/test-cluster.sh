@@ -3,7 +3,10 @@
 # a restart from snapshot and log.
 source "$(dirname "$0")/../support/testing.sh"
 
-start() { run "$1" examples.matchengine --cluster "$cluster" --http-addr "${http[$1]}"; }
+start() {
+  run "$1" examples.matchengine --cluster "$cluster" --raft-addr "${raft[$1]}" \
+    --http-addr "${http[$1]}"
+}
 leader_of() { call GET "$1" /status | field leader_id; }
 responds() { call GET "$1" /status; }
 # order ID SIDE PRICE QUANTITY: prints a limit order for BTC-USD

@@ -3,7 +3,10 @@
 source "$(dirname "$0")/../support/testing.sh"
 
 # start NODE [PEER]: without a peer, a new node creates a cluster
-start() { run "$1" examples.memstore --web-server "${http[$1]}" ${2+--peer-addr "${raft[$2]}"}; }
+start() {
+  run "$1" examples.memstore --raft-addr "${raft[$1]}" --web-server "${http[$1]}" \
+    ${2+--peer-addr "${raft[$2]}"}
+}
 leader_of() { call GET "$1" /leader | field leader_id; }
 responds() { call GET "$1" /peers; }
 # has NODE KEY VALUE: succeeds if the node has this value

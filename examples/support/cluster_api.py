@@ -26,7 +26,9 @@ class ClusterApi:
 
     def __init__(self, raft: Raft, raft_addr: str, http_addr: str) -> None:
         self._raft = raft
-        self._this_node = Peer(raft.get_id(), raft_addr, metadata=http_addr.encode())
+        self._raft_addr = raft_addr
+        self._http_addr = http_addr
+        self._has_one_port = raft_addr == http_addr
 
     def routes(self) -> list[Route]:
         return [
@@ -41,12 +43,15 @@ class ClusterApi:
 
     async def init(self, request: Request) -> Response:
         """Create a cluster of the nodes in the request, or of this node alone."""
-        peers = parse_peers(await read_json(request)) or Peers([self._this_node])
+        peers = parse_peers(await read_json(request), has_one_port=self._has_one_port)
+        if peers is None:
+            metadata = self._http_addr.encode()
+            peers = Peers([Peer(self._raft.get_id(), self._raft_addr, metadata=metadata)])
         return membership_response(await self._raft.initialize(peers, timeout=timeout_of(request)))
 
     async def add_learner(self, request: Request) -> Response:
         """Add a node that receives the log and does not vote. Respond when it has caught up."""
-        peer = parse_peer(await read_json(request))
+        peer = parse_peer(await read_json(request), has_one_port=self._has_one_port)
         self.check_has_cluster()
         membership = await self._raft.add_learner(
             peer.node_id, peer.address, metadata=peer.metadata, timeout=timeout_of(request)
@@ -103,8 +108,8 @@ class ClusterApi:
 
 
 def http_addr(peer: Peer) -> str:
-    """Return the HTTP address of a member: its metadata after a manual start, else its name."""
-    return peer.metadata.decode(errors="replace") or peer.name
+    """Return the HTTP address of a member: its metadata, its name, or its only address."""
+    return peer.metadata.decode(errors="replace") or peer.name or peer.address
 
 
 def leader_http_addr(raft: Raft) -> str:

@@ -91,14 +91,10 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_node_options(parser: argparse.ArgumentParser, *, log_prefix: str) -> None:
-    """Add the options that `start_node` uses."""
+    """Add the options for the address, the first start and the directory of a node."""
     parser.add_argument(
         "--http-addr", required=True, metavar="HOST:PORT", help="address of the HTTP API"
     )
-    parser.add_argument(
-        "--raft-addr", metavar="HOST:PORT",
-        help=f"address for the other nodes (default: the HTTP port plus {RAFT_PORT_OFFSET})",
-    )  # fmt: skip
     start = parser.add_mutually_exclusive_group(required=True)
     start.add_argument(
         "--cluster", metavar="HOST:PORT,...",
@@ -114,6 +110,18 @@ def add_node_options(parser: argparse.ArgumentParser, *, log_prefix: str) -> Non
         help=f"directory of the log and the snapshots (default: {log_prefix}HOST-PORT)",
     )  # fmt: skip
     parser.set_defaults(log_prefix=log_prefix)
+
+
+def add_raft_addr(parser: argparse.ArgumentParser) -> None:
+    """Add the option for the port of gRPC, which `start_node` uses."""
+    parser.add_argument(
+        "--raft-addr", metavar="HOST:PORT",
+        help=f"address for the other nodes (default: the HTTP port plus {RAFT_PORT_OFFSET})",
+    )  # fmt: skip
+
+
+def log_dir_of(arguments: argparse.Namespace, raft_addr: str) -> str:
+    return arguments.log_dir or f"{arguments.log_prefix}{raft_addr.replace(':', '-')}"
 
 
 def default_raft_addr(http_addr: str) -> str:
@@ -139,7 +147,7 @@ async def start_node(
     those nodes or creates a cluster with them.
     """
     raft_addr = raft_addr_of(arguments)
-    log_dir = arguments.log_dir or arguments.log_prefix + raft_addr.replace(":", "-")
+    log_dir = log_dir_of(arguments, raft_addr)
     if arguments.id is not None:
         # No node is in `initial_peers`, so node 1 waits, too.
         config = replace(config, initial_peers={})

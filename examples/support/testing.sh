@@ -42,8 +42,7 @@ cluster=${raft[1]},${raft[2]},${raft[3]}
 run() {
   local n=$1
   shift
-  "$PYTHON" -m "$@" --raft-addr "${raft[$n]}" --log-dir "$work/node-$n" \
-    >>"$work/node-$n.txt" 2>&1 &
+  "$PYTHON" -m "$@" --log-dir "$work/node-$n" >>"$work/node-$n.txt" 2>&1 &
   pid[$n]=$!
 }
 

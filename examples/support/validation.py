@@ -8,7 +8,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from starlette.exceptions import HTTPException
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 
 from examples.support.program import default_raft_addr
 from examples.support.web import read_body
@@ -25,12 +25,19 @@ def bad_request(message: str) -> HTTPException:
     return HTTPException(HTTPStatus.BAD_REQUEST, message)
 
 
-async def read_json(request: Request) -> Any:
-    """Return the request body as a JSON value, or None if it is empty."""
+async def read_bytes(request: Request) -> bytes:
+    """Return the request body, which may have `MAX_BODY_BYTES`."""
     try:
-        body = await read_body(request, MAX_BODY_BYTES)
+        return await read_body(request, MAX_BODY_BYTES)
     except ValueError as error:
         raise bad_request(str(error)) from None
+    except ClientDisconnect:
+        raise bad_request("the client has closed the connection") from None
+
+
+async def read_json(request: Request) -> Any:
+    """Return the request body as a JSON value, or None if it is empty."""
+    body = await read_bytes(request)
     try:
         return json.loads(body) if body else None
     except RecursionError:
@@ -68,11 +75,11 @@ def parse_node_ids(body: Any) -> set[int]:
     return ids
 
 
-def parse_peer(value: Any) -> Peer:
+def parse_peer(value: Any, *, has_one_port: bool) -> Peer:
     """Convert `[id, HTTP address]` or `[id, Raft address, HTTP address]`.
 
     The HTTP address becomes the metadata of the peer. The membership contains the metadata, so
-    every node knows all HTTP addresses.
+    every node knows all HTTP addresses. With `has_one_port`, it is also the default Raft address.
     """
     if not isinstance(value, list) or not 2 <= len(value) <= 3:
         raise bad_request(
@@ -86,19 +93,20 @@ def parse_peer(value: Any) -> Peer:
         for address in addresses:
             Address.parse(address)
         http_addr = addresses[-1]
-        raft_addr = addresses[0] if len(addresses) == 2 else default_raft_addr(http_addr)
+        is_given = has_one_port or len(addresses) == 2
+        raft_addr = addresses[0] if is_given else default_raft_addr(http_addr)
         return Peer(parse_node_id(node_id), raft_addr, metadata=http_addr.encode())
     except ValueError as error:
         raise bad_request(str(error)) from None
 
 
-def parse_peers(body: Any) -> Peers | None:
+def parse_peers(body: Any, *, has_one_port: bool) -> Peers | None:
     """Convert a list of nodes. Return None if the body is empty, `{}` or `[]`."""
     if body in (None, {}, []):
         return None
     if not isinstance(body, list):
         raise bad_request("the request body must be a list of nodes, or {} for this node alone")
     try:
-        return Peers([parse_peer(value) for value in body])
+        return Peers([parse_peer(value, has_one_port=has_one_port) for value in body])
     except ConfigError as error:
         raise bad_request(str(error)) from None

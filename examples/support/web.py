@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from http import HTTPStatus
 
 import uvicorn
@@ -23,11 +23,32 @@ GRACE_SECONDS = 5
 
 
 class _Server(uvicorn.Server):
-    """A server that leaves the signals to the program, which must stop the node last."""
+    """A server that leaves the signals to the program, which decides when the server stops."""
 
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
         yield
+
+
+@contextlib.asynccontextmanager
+async def serving(app: Starlette, listener: socket.socket) -> AsyncIterator[None]:
+    """Serve `app` inside the block. At its end, finish the open requests."""
+    config = uvicorn.Config(
+        app, log_config=None, access_log=False, lifespan="off", ws="none",
+        timeout_graceful_shutdown=GRACE_SECONDS,
+    )  # fmt: skip
+    server = _Server(config)
+    task = asyncio.create_task(server.serve(sockets=[listener]), name="http")
+    try:
+        yield
+    finally:
+        server.should_exit = True
+        await task
+
+
+def announce(raft: Raft, listener: socket.socket) -> None:
+    host, port = listener.getsockname()[:2]
+    print(f"node {raft.get_id()} serves HTTP on http://{host}:{port}", flush=True)
 
 
 async def serve_http(
@@ -39,27 +60,15 @@ async def serve_http(
 ) -> None:
     """Serve `app` until the node stops or the call is cancelled, then finish the open requests.
 
-    `on_shutdown` is called before that. It must end the responses that have no natural end.
+    `on_shutdown` is called before that. It must end the responses that have no natural end. Open
+    requests still need the node, so the caller stops it only after this call.
     """
-    config = uvicorn.Config(
-        app, log_config=None, access_log=False, lifespan="off", ws="none",
-        timeout_graceful_shutdown=GRACE_SECONDS,
-    )  # fmt: skip
-    server = _Server(config)
-    serving = asyncio.create_task(server.serve(sockets=[listener]), name="http")
-    stopped = asyncio.create_task(raft.wait_until_stopped(), name="node")
-    # The `async with` block of `raft` raises the error of the node.
-    stopped.add_done_callback(lambda done: done.cancelled() or done.exception())
-    host, port = listener.getsockname()[:2]
-    print(f"node {raft.get_id()} serves HTTP on http://{host}:{port}", flush=True)
-    try:
-        await asyncio.wait({serving, stopped}, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        # Open requests still need the node, so the caller stops it only after the server.
-        server.should_exit = True
-        on_shutdown()
-        stopped.cancel()
-        await serving
+    async with serving(app, listener):
+        announce(raft, listener)
+        try:
+            await raft.wait_until_stopped()
+        finally:
+            on_shutdown()
 
 
 async def read_body(request: Request, max_bytes: int) -> bytes:

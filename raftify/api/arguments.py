@@ -1,7 +1,7 @@
 """Checks for the arguments of `Raft`, mostly of `bootstrap` and `open`. They raise ConfigError.
 
 Some functions also create the object that the arguments describe: the `Config` of the node, its
-gRPC transport, or its `ClusterSettings`. No function here opens a port or the storage.
+transport, or its `ClusterSettings`. No function here opens a port or the storage.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, Stream
 from raftify.storage.interface import StableStorage
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Transport
+from raftify.transport.own_network.call import Network
+from raftify.transport.own_network.transport import NetworkTransport
 from raftify.transport.protocol.handshake import MAX_VERSION_BYTES
 from raftify.typed import EntryClasses, resolve_hint
 
@@ -35,14 +37,11 @@ def check_bootstrap(
     log_storage: object,
     fsm: object,
     logger: object,
-    transport: object,
     random: object,
 ) -> Address:
     """Check the arguments of `Raft.bootstrap`; return the parsed address."""
     if not isinstance(logger, logging.Logger | logging.LoggerAdapter):
         raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
-    if transport is not None and not isinstance(transport, Transport):
-        raise ConfigError(f"transport must be a Transport, not {type(transport).__name__}")
     if random is not None and not isinstance(random, Random):
         raise ConfigError(f"random must be a random.Random, not {type(random).__name__}")
     if not isinstance(log_storage, StableStorage):
@@ -121,7 +120,7 @@ def _check_batch(machine: AbstractStateMachine) -> None:
 
 
 def node_config(config: Config, addresses: Iterable[str | None]) -> Config:
-    """Return `config` with the settings from the environment, for a node that uses gRPC.
+    """Return `config` with the settings from the environment.
 
     With a secret, the node creates its own certificate. That certificate must name each host at
     which clients can call the node: those of `addresses`, and loopback.
@@ -138,10 +137,17 @@ def create_transport(
     address: Address,
     listen_address: str | None,
     peer_address: str | None,
+    network: Network | None,
     config: Config,
     logger: logging.Logger,
-) -> GrpcTransport:
-    """Check the addresses of this node; return a transport that will listen on them."""
+) -> Transport:
+    """Check the addresses of this node; return a transport that will receive calls for them."""
+    if network is not None:
+        if listen_address is not None or peer_address is not None:
+            raise ConfigError(
+                "with `network`, the node opens no port: remove listen_address and peer_address"
+            )
+        return NetworkTransport(network, config, logger, Random())
     listen = address if listen_address is None else Address.parse(listen_address)
     peer = None if peer_address is None else reachable_address("peer_address", peer_address)
     # `address` needs protection even if the node listens on loopback: a proxy then forwards the

@@ -93,6 +93,8 @@ from raftify.sessions import OPEN_ENTRY, WithHeader, escaped, with_owner
 from raftify.state_machine import AbstractLogEntry, Machine, Machine_co, Result
 from raftify.storage.interface import StableStorage
 from raftify.transport.interface import NodeApi, Transport
+from raftify.transport.own_network.call import Network
+from raftify.transport.own_network.transport import NetworkTransport
 from raftify.transport.protocol.handshake import validate_unary_message
 from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
@@ -120,9 +122,16 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     """
 
     def __init__(
-        self, create: Callable[[], RaftNode[Machine_co]], monitor: NodeMonitor, *, rejoin: bool
+        self,
+        create: Callable[[], RaftNode[Machine_co]],
+        monitor: NodeMonitor,
+        transport: Transport,
+        *,
+        rejoin: bool,
     ) -> None:
         self._create = create
+        #: `handle` must not use `_node`, or any request could make it open the directory.
+        self._transport = transport
         self._rejoin = rejoin
         #: `MembershipChanges` reads it.
         self._tls = monitor.config.tls
@@ -139,7 +148,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     def _of(cls, node: RaftNode[Machine_co]) -> Self:
         """Return the API of an existing node."""
         monitor = NodeMonitor(str(node.state.address), node.config, node)
-        return cls(lambda: node, monitor, rejoin=False)
+        return cls(lambda: node, monitor, node.context.transport, rejoin=False)
 
     @cached_property
     def _node(self) -> RaftNode[Machine_co]:
@@ -172,7 +181,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         peer_address: str | None = None,
         secret: Secrets | None = None,
         insecure: bool = False,
-        transport: Transport | None = None,
+        network: Network | None = None,
         random: Random | None = None,
     ) -> Raft[Machine]:
         """Create a node that is ready to run.
@@ -198,8 +207,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             listen_address: `host:port` to listen on if it differs from `raft_addr`, for example
                 "0.0.0.0:7171" behind NAT or in a container with a published port.
             peer_address: a separate port for the members; see `open`.
-            secret, insecure: see `open`.
-            transport: gRPC by default. Another one must protect its connections itself.
+            secret, insecure, network: see `open`.
             random: source of the random election timeouts. Use a seeded one to repeat a run.
 
         Raises:
@@ -210,15 +218,10 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         config = with_arguments(config, secret, insecure=insecure)
         logger = logging.getLogger("raftify") if logger is None else logger
-        address = check_bootstrap(raft_addr, log_storage, fsm, logger, transport, random)
+        address = check_bootstrap(raft_addr, log_storage, fsm, logger, random)
         logger = line_logger(logger)
-        if transport is None:
-            config = node_config(config, [address, listen_address])
-            transport = create_transport(address, listen_address, peer_address, config, logger)
-        elif (listen_address, peer_address, secret) != (None, None, None):
-            raise ConfigError(
-                "secret, peer_address or listen_address has no effect with transport: give only one"
-            )
+        config = node_config(config, [address, listen_address])
+        transport = create_transport(address, listen_address, peer_address, network, config, logger)
         name = machine_name("", config)
         with owned(log_storage):
             check_node_id(node_id)
@@ -254,6 +257,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         peer_address: str | None = None,
         secret: Secrets | None = None,
         insecure: bool = False,
+        network: Network | None = None,
         config: Config | None = None,
     ) -> Raft[Machine]:
         """Return a node for every situation. All nodes make the same call at every start.
@@ -300,6 +304,11 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             secret: protects the cluster; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
                 Create it with `raftify-cli secret`. See `Config.secret`.
             insecure: run without a secret, also outside loopback. See `Config.insecure`.
+            network: carries the calls of this node instead of gRPC, so the node opens no port.
+                `await network(address, request)` returns the result of `handle(request)` of the
+                node at `address`. It must not repeat a request, and may raise PeerUnreachable only
+                if it has sent nothing. raftify cancels it at the deadline of a call. It needs a
+                secret or `insecure`, also on loopback. See docs/state-machines/extending.md.
             config: the defaults suit machines in one data centre.
 
         Raises:
@@ -311,7 +320,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         own = check_machine("address", address, "state_machine", state_machine)
         settings = cluster_settings(address, cluster, initial_size, name, create=create)
         config = node_config(config, [own, listen_address, *settings.addresses])
-        transport = create_transport(own, listen_address, peer_address, config, logger)
+        transport = create_transport(own, listen_address, peer_address, network, config, logger)
         name = machine_name(settings.name, config)
         settings = replace(settings, name=name, peer_address=peer_address or "")
         path = user_path("data_dir", data_dir)
@@ -331,7 +340,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                     logger=logger,
                 )
 
-        return Raft(create_later, NodeMonitor(str(own), config), rejoin=rejoin)
+        return Raft(create_later, NodeMonitor(str(own), config), transport, rejoin=rejoin)
 
     @asynccontextmanager
     async def lifespan(self, app: object, /) -> AsyncIterator[None]:
@@ -519,6 +528,25 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         await join_leave.leave(self._node, timeout=timeout, force=force)
 
+    async def handle(self, request: bytes) -> bytes:
+        """Return the response to a request that the `network` of a node or a client has sent.
+
+        Call it in one route of the program's server, with the body of the request. The route can be
+        public: a request without the signature of the secret has no effect. Errors of a call are
+        part of the response, also before the start and after the stop of the node.
+
+        Cancelling this call ends the waiting. A write in the request may still take effect.
+
+        Raises:
+            TypeError: `request` is not bytes.
+            ConfigError: this node has no `network`, or runs on another event loop.
+        """
+        if not isinstance(self._transport, NetworkTransport):
+            raise ConfigError("this node uses gRPC: pass `network` to Raft.open or Raft.bootstrap")
+        if not isinstance(request, bytes | bytearray | memoryview):
+            raise TypeError(f"handle takes the body as bytes, not {type(request).__name__}")
+        return await self._transport.handle(bytes(request))
+
     # -- join -------------------------------------------------------------------------------
 
     @staticmethod
@@ -530,6 +558,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         timeout: float | None = None,
         secret: Secrets | None = None,
         insecure: bool = False,
+        network: Network | None = None,
         config: Config | None = None,
     ) -> ClusterJoinTicket:
         """Reserve an id for a new node with the address `raft_addr`.
@@ -541,7 +570,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         Args:
             peer_addr: address of any member.
             identity: name of the reservation; by default `raft_addr`.
-            secret, insecure: see `create_client`.
+            secret, insecure, network: see `create_client`.
 
         Raises:
             ConfigError: an argument is invalid.
@@ -554,7 +583,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         timeout = seconds(timeout, config.conf_change_request_timeout)
         # For None, a client would read RAFTIFY_ADDRESS, and the node could join the wrong cluster.
         members = split_addresses("peer_addr", peer_addr)
-        async with create_client(members, timeout=timeout, config=config) as client:
+        client = create_client(members, timeout=timeout, network=network, config=config)
+        async with client:
             try:
                 return await client.request_id(raft_addr, identity=identity)
             except NoLeader as error:

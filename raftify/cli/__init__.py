@@ -3,6 +3,7 @@
 main.py                 the program, and its exit codes
 options.py              adds a command, and the arguments that the commands share
 profile.py              the defaults for the address and the credentials
+url_network.py          carries the calls of `--url`
 output.py               tables, JSON lines and progress reports
 format.py               converts entries and snapshots to text
 

@@ -55,8 +55,8 @@ from raftify.cli.options import (
     add_address,
     add_command,
     add_connection,
-    client_config,
     log_index,
+    open_node,
     positive_seconds,
 )
 from raftify.cli.output import (
@@ -93,7 +93,6 @@ from raftify.storage.history.backup_file import (
     read_backup,
 )
 from raftify.transport.interface import NodeApi
-from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.wire.records import BackupChunk
 
 #: The downloads that are tried from one member. A download must begin again if the member compacts
@@ -495,10 +494,9 @@ async def _download_from_any(
         ConfigError: a setting is wrong, so another member would not help.
         Rejected: all members have failed. The message has the last error of each one.
     """
-    config = client_config(arguments)
     errors = dict[str, str]()
     for address in arguments.addresses:
-        node = GrpcRemoteNode(address, config, cluster_id=arguments.cluster_id)
+        node = open_node(arguments, address)
         progress.step(f"waiting for {address}")
         try:
             for _ in range(_ATTEMPTS):

@@ -21,11 +21,10 @@ from pathlib import Path
 from typing import Final
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_address, add_command, client_config, open_poller
+from raftify.cli.options import Commands, add_address, add_command, open_node, open_poller
 from raftify.cli.output import print_result, print_warning
 from raftify.concurrency.files import private_opener
 from raftify.errors import ConfigError, RaftifyError
-from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.version import VERSION
 from raftify.wire.problem import Problem, ProblemKind, is_of_state_machine
 from raftify.wire.report import NodeReport
@@ -70,7 +69,7 @@ def _without_user_data(report: NodeReport) -> NodeReport:
 
 async def _stacks(arguments: argparse.Namespace, address: str) -> list[str]:
     """Return the lines of the stacks of a node, or the error and advice if the call fails."""
-    node = GrpcRemoteNode(address, client_config(arguments), cluster_id=arguments.cluster_id)
+    node = open_node(arguments, address)
     try:
         return (await node.read_stacks(timeout=arguments.timeout)).splitlines()
     except RaftifyError as error:

@@ -1,8 +1,8 @@
 """Helpers for the commands of `raftify-cli`: command registration, shared arguments, the client.
 
 A command registers itself with `add_command`. If it calls nodes, it adds ADDR and the options of
-the connection with `add_address`, and connects with `open_client` or `open_poller`. `profile.py`
-supplies the defaults of these arguments.
+the connection with `add_address`, and connects with `open_client`, `open_node` or `open_poller`.
+`profile.py` supplies the defaults of these arguments.
 
 The module also has the converters of arguments, and translates between machine names and node ids:
 `find_ids` for arguments, and `with_names` for messages.
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftify.cli.format import Decoders
+from raftify.cli.url_network import UrlNetwork
 from raftify.client import RaftServiceClient, create_client
 from raftify.config import Config, TlsConfig
 from raftify.config.protection import with_environment
@@ -28,6 +29,10 @@ from raftify.errors import ConfChangeRejected, ConfigError
 from raftify.errors.text import short_line
 from raftify.monitoring.addon import load_addon, missing_addon
 from raftify.peers import Membership, label_of, split_addresses, with_port
+from raftify.transport import connect
+from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.transport.own_network.call import Network
+from raftify.transport.own_network.remote import NetworkRemote
 
 if TYPE_CHECKING:
     from raftify.monitoring.poller import ClusterPoller
@@ -148,6 +153,12 @@ def add_connection(parser: argparse.ArgumentParser, *, timeout: float) -> None:
     parser.add_argument(
         "--cluster-id", default="", metavar="ID", help="reject nodes of any other cluster"
     )
+    parser.add_argument(
+        "--url",
+        default="",
+        help="for nodes with an own network: the route of `raft.handle`, such as "
+        "https://{address}/raft; {address} stands for the host:port of each node",
+    )
     tls = parser.add_argument_group(
         "secret or certificates",
         "for clusters that use them; see docs/operations/security.md",
@@ -224,8 +235,15 @@ def open_client(arguments: argparse.Namespace) -> RaftServiceClient:
         arguments.addresses,
         timeout=arguments.timeout,
         cluster_id=arguments.cluster_id,
+        network=network_of(arguments),
         config=client_config(arguments),
     )
+
+
+def open_node(arguments: argparse.Namespace, address: str) -> GrpcRemoteNode | NetworkRemote:
+    """Return a connection to one node, with the settings in the arguments of `add_address`."""
+    config, network = client_config(arguments), network_of(arguments)
+    return connect(address, config, cluster_id=arguments.cluster_id, network=network)
 
 
 def open_poller(
@@ -234,8 +252,18 @@ def open_poller(
     """Return a poller with the connection settings in the arguments of `add_address`."""
     from raftify.monitoring.poller import ClusterPoller  # noqa: PLC0415 - it delays the start
 
-    config = client_config(arguments)
-    return ClusterPoller(addresses, config, timeout=timeout, cluster_id=arguments.cluster_id)
+    return ClusterPoller(
+        addresses,
+        client_config(arguments),
+        timeout=timeout,
+        cluster_id=arguments.cluster_id,
+        network=network_of(arguments),
+    )
+
+
+def network_of(arguments: argparse.Namespace) -> Network | None:
+    """Return the network for `--url`, or None for gRPC."""
+    return UrlNetwork(arguments.url, arguments.timeout) if arguments.url else None
 
 
 def client_config(arguments: argparse.Namespace) -> Config:

@@ -39,7 +39,7 @@ from raftify.peers import DEFAULT_PORT, split_addresses
 #: The settings of a profile that are paths of credentials. Each setting, except `address`, has the
 #: name of its option in the parsed arguments.
 _PATHS: Final = ("secret_file", "certs", "ca_cert", "cert", "key")
-_KEYS: Final = ("address", "cluster_id", "server_name", *_PATHS)
+_KEYS: Final = ("address", "url", "cluster_id", "server_name", *_PATHS)
 _CERTS_VARIABLE: Final = "RAFTIFY_TLS__DIRECTORY"
 #: Relative to `XDG_CONFIG_HOME`, by default `~/.config`.
 _DEFAULT_PROFILE: Final = "raftify/profile.toml"

@@ -38,6 +38,7 @@ from raftify.cli.options import (
     add_command,
     client_config,
     log_index,
+    network_of,
     open_poller,
     positive_seconds,
 )
@@ -66,6 +67,7 @@ _WIDTH: Final = 80
 #: a warning for it.
 _SECURITY_TEXTS: Final = {
     "loopback": "no secret; only programs on the same machine can connect",
+    "signed": "signed with a secret; encrypted only if the program uses HTTPS",
     "secret": "encrypted, with a secret",
     "tls": "encrypted, with certificates",
 }
@@ -141,6 +143,7 @@ async def _serve_console(arguments: argparse.Namespace) -> None:
         client_config(arguments),
         cluster_id=arguments.cluster_id,
         timeout=arguments.timeout,
+        network=network_of(arguments),
         allowed_hosts=[listen.host, *arguments.allow_host],
     ):
         url = f"http://{listen}/"

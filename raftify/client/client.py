@@ -30,6 +30,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from functools import partial
 from typing import Any, Literal, Self, TypeVar, cast, overload
 
 from raftify.client.crash_guard import CrashGuard
@@ -78,6 +79,8 @@ from raftify.sessions import WithHeader, escaped
 from raftify.state_machine import AbstractLogEntry, Result
 from raftify.transport import connect as connect_over_grpc
 from raftify.transport.interface import Handshake, NodeApi, RemoteNode
+from raftify.transport.own_network.call import Network, SignedNetwork
+from raftify.transport.own_network.remote import NetworkRemote
 from raftify.transport.protocol.handshake import sender_proof
 from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
@@ -93,6 +96,7 @@ def create_client(
     cluster_id: str = "",
     secret: Secrets | None = None,
     insecure: bool = False,
+    network: Network | None = None,
     config: Config | None = None,
     connect: Connect = connect_over_grpc,
     source: random.Random | None = None,
@@ -115,6 +119,7 @@ def create_client(
             set, the first node that answers decides.
         secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
         insecure: ignore these two variables, to call a cluster without a secret.
+        network: carries the calls instead of gRPC; see `Raft.open`.
         config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, `spread_reads`, the
             timeouts of calls, and the sizes of messages. It accepts the settings for nodes, so that
             a program can use one `Config` for both.
@@ -131,6 +136,8 @@ def create_client(
     settings = with_arguments(config, secret, insecure=insecure)
     if connect is connect_over_grpc:
         settings = with_environment(settings)
+    if network is not None:
+        connect = partial(NetworkRemote, SignedNetwork(network, settings, random.Random()))
     if not callable(connect):
         raise ConfigError(f"connect must be a function of an address, not {connect!r:.60}")
     if source is not None and not isinstance(source, random.Random):

@@ -67,8 +67,8 @@ def with_environment(config: Config) -> Config:
     """Return `config`, or a copy with the secret or `insecure` from the environment variables.
 
     The settings of the program take precedence: with `secret`, `tls` or `insecure`, the secret of
-    the environment is not used. Only code that uses gRPC calls this function, so the variables do
-    not affect a simulation.
+    the environment is not used. A simulation does not call this function, so the variables do not
+    affect it.
 
     Raises:
         ConfigError: a variable is invalid.

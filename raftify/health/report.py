@@ -24,7 +24,6 @@ from hashlib import sha256
 from types import UnionType
 from typing import Any, Final, TypeAlias, cast
 
-from raftify.config.protection import security_of
 from raftify.core.types import Entry
 from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
 from raftify.errors.text import printable
@@ -79,14 +78,13 @@ def node_report(
     now = state.loop.time() if state.loop else 0.0
     snapshot = context.storage.latest_snapshot()
     log_bytes, available_bytes = quota.usage() if quota.is_enabled else (None, None)
-    ports = context.transport.listen_addresses
     # `state.entry_schemas` is empty during a pause, when an operator needs the hash most.
     schemas = state.entry_classes.schemas if state.entry_classes else b""
     return NodeReport(
         **metrics_fields(replace(metrics, membership=metrics.membership.redacted())),
         cluster_fingerprint=fingerprint(state.cluster_uid),
         version=VERSION,
-        security=security_of(context.config, [state.address, *ports]) if ports else "",
+        security=context.transport.security(state.address),
         address=state.address,
         state_machine=type(state.state_machine).__name__,
         entry_classes_hash=sha256(schemas).hexdigest()[:8] if schemas else "",

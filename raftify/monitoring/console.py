@@ -40,6 +40,7 @@ from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.poller import ClusterPoller
 from raftify.peers import Address
 from raftify.transport.http_listener import serve_app
+from raftify.transport.own_network.call import Network
 from raftify.wire.problem import Problem
 
 #: Seconds between two messages to a page.
@@ -72,6 +73,7 @@ def add_console(
     cluster_id: str = "",
     timeout: float = ANSWER_TIMEOUT,
     allowed_hosts: Collection[str] = (),
+    network: Network | None = None,
 ) -> None:
     """Add the console to `app` at `/`. Without an open page, it asks the nodes once a minute.
 
@@ -82,11 +84,14 @@ def add_console(
         timeout: seconds after which a node counts as not answering.
         allowed_hosts: names under which a browser may open the page, in addition to IP addresses,
             `localhost` and the hosts of `addresses`.
+        network: carries the calls instead of gRPC; see `Raft.open`.
 
     Raises:
         ConfigError: an address is invalid.
     """
-    poller = ClusterPoller(addresses, config, timeout=timeout, cluster_id=cluster_id)
+    poller = ClusterPoller(
+        addresses, config, timeout=timeout, cluster_id=cluster_id, network=network
+    )
     console = _Console(poller, _caller_check([*allowed_hosts, *map(_host_of, addresses)]))
     app.add_routes([web.get(path, console.file) for path in _FILES])
     app.add_routes([web.get("/live", console.live)])

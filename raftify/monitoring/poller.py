@@ -26,6 +26,7 @@ from raftify.monitoring.addon import load_addon
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
 from raftify.peers import Address
 from raftify.transport import connect
+from raftify.transport.own_network.call import Network
 from raftify.wire.report import NodeReport
 
 #: Seconds between two calls to one node.
@@ -40,12 +41,19 @@ class ClusterPoller:
     """
 
     def __init__(
-        self, addresses: Sequence[str], config: Config, *, timeout: float, cluster_id: str = ""
+        self,
+        addresses: Sequence[str],
+        config: Config,
+        *,
+        timeout: float,
+        cluster_id: str = "",
+        network: Network | None = None,
     ) -> None:
         if isinstance(addresses, str) or not addresses:
             raise ConfigError("addresses must be a list with the host:port of at least one member")
         self.observations = Observations([*map(Address.parse, addresses)], cluster_id)
         self._config = with_environment(config)
+        self._network = network
         self._addon = load_addon()
         self._timeout = timeout
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -82,7 +90,7 @@ class ClusterPoller:
 
     async def _poll(self, address: str) -> None:
         loop, observations = asyncio.get_running_loop(), self.observations
-        node = connect(address, self._config)
+        node = connect(address, self._config, network=self._network)
         try:
             while address in observations.addresses():
                 result: NodeReport | RaftifyError

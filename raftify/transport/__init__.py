@@ -6,26 +6,43 @@
     outgoing/           makes calls
     incoming/           answers calls
     connection/         channels, status codes and certificates
+    own_network/        the implementation for a program that carries the bytes itself
     http_listener.py    opens the HTTP ports
 
-The function `connect` in this file gives a client a connection to one node.
+This package is private. The function `connect` gives a client or a tool a connection to one node.
 """
 
 from __future__ import annotations
 
+from random import Random
+from typing import TYPE_CHECKING
+
 from raftify.config import Config
-from raftify.transport.interface import Handshake, NodeApi, PeerApi, RemoteNode, Transport
 
-__all__ = ["Handshake", "NodeApi", "PeerApi", "RemoteNode", "Transport", "connect"]
+if TYPE_CHECKING:
+    from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+    from raftify.transport.own_network.call import Network
+    from raftify.transport.own_network.remote import NetworkRemote
 
 
-def connect(address: str, config: Config, *, cluster_id: str = "", to_id: int = 0) -> RemoteNode:
+def connect(
+    address: str,
+    config: Config,
+    *,
+    cluster_id: str = "",
+    to_id: int = 0,
+    network: Network | None = None,
+) -> GrpcRemoteNode | NetworkRemote:
     """Return a connection to the node at `address`, for clients. Call its `close` at the end.
 
-    It connects at the first call. If `cluster_id` or `to_id` is given and does not match, the node
-    rejects each call with PeerRejected.
+    It connects at the first call, with `network` or else with gRPC. If `cluster_id` or `to_id` is
+    given and does not match, the node rejects each call with PeerRejected.
     """
     # Imported here so that the simulation can use the interface without loading gRPC.
     from raftify.transport.outgoing import remote_node  # noqa: PLC0415 - see above
+    from raftify.transport.own_network import call, remote  # noqa: PLC0415 - see above
 
-    return remote_node.GrpcRemoteNode(address, config, cluster_id=cluster_id, to_id=to_id)
+    if network is None:
+        return remote_node.GrpcRemoteNode(address, config, cluster_id=cluster_id, to_id=to_id)
+    signed = call.SignedNetwork(network, config, Random())
+    return remote.NetworkRemote(signed, address, config, cluster_id=cluster_id, to_id=to_id)

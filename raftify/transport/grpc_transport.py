@@ -38,7 +38,7 @@ import grpc
 
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.config import Config
-from raftify.config.protection import check_protected
+from raftify.config.protection import check_protected, security_of
 from raftify.core.types import INVALID_ID
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, TransportError
 from raftify.grpc_fixes.private_names import warn_of_missing_names
@@ -105,9 +105,8 @@ class GrpcTransport(SendingTransport):
         """The port of `listen_address`; 0 before `start`."""
         return self._listeners[0].port
 
-    @property
-    def listen_addresses(self) -> Sequence[str]:
-        return self._addresses
+    def security(self, address: str) -> str:
+        return security_of(self._config, [address, *self._addresses])
 
     @property
     def services(self) -> GrpcRouter | None:

@@ -1,6 +1,6 @@
 """The interfaces between a node and its transport, and the roles of callers.
 
-`Transport` is implemented by gRPC, by the in-process network for tests, and by the simulation. A
+`Transport` is implemented for gRPC, for a program's own network, and by the simulation. A
 transport delivers Raft messages and snapshots between nodes. It also carries requests, such as
 proposals and membership changes, and checks with the node whether their caller may make them. The
 rules for that are in `protocol/`.
@@ -489,13 +489,9 @@ class PeerApi(Protocol):
 class Transport(ABC):
     """Carries the messages and the calls of a node. Its methods run on the event loop's thread."""
 
-    @property
-    def listen_addresses(self) -> Sequence[str]:
-        """The addresses on which the transport listens.
-
-        `status` warns if other machines can reach one of them and the node has no protection.
-        """
-        return ()
+    def security(self, address: str) -> str:
+        """Return `NodeReport.security` for the node that the others reach at `address`."""
+        return ""
 
     @abstractmethod
     async def start(self, service: PeerApi) -> None:

@@ -247,7 +247,8 @@ class NodeReport(Metrics):
         cluster_fingerprint: differs between clusters with the same `cluster_id`.
         version: the release of raftify.
         security: what protects its port: "secret", "tls", "loopback" (only programs of its machine
-            reach it), or "insecure" (nothing). Empty if its transport has no port.
+            reach it), "signed" (a secret on an own network), or "insecure" (nothing). Empty in a
+            simulation.
         state_machine: the name of its class.
         entry_classes_hash: equal on members whose `entry_type` has the same classes and fields.
             Empty without `entry_type`, and for a hand-written `decode`.

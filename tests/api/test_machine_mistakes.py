@@ -63,8 +63,9 @@ class AsyncWriter(StreamingStateMachine):
 
 
 def node(machine: AbstractStateMachine, directory: Path) -> AbstractAsyncContextManager[Raft]:
-    transport = MemoryNetwork().transport("node:1")
-    return Raft.bootstrap(1, "node:1", LmdbStorage.create(directory), machine, transport=transport)
+    network = MemoryNetwork().network("node:1")
+    storage = LmdbStorage.create(directory)
+    return Raft.bootstrap(1, "node:1", storage, machine, network=network, insecure=True)
 
 
 async def test_two_nodes_cannot_share_a_state_machine(tmp_path: Path) -> None:

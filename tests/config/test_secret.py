@@ -156,17 +156,15 @@ def test_options_win_over_variables(
         config()
 
 
-async def test_nodes_and_clients_in_memory_ignore_the_environment(
+async def test_insecure_nodes_and_clients_in_memory_ignore_the_environment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("RAFTIFY_SECRET", "invalid")
-    transport = MemoryNetwork().transport(OUTSIDE)
-    async with (
-        Raft.bootstrap(1, OUTSIDE, MemStorage(), Tally(), transport=transport),
-        create_client(
-            OUTSIDE, connect=lambda address, *_, **__: transport.connect(address)
-        ) as client,
-    ):
+    memory = MemoryNetwork()
+    network = memory.network(OUTSIDE)
+    raft = Raft.bootstrap(1, OUTSIDE, MemStorage(), Tally(), network=network, insecure=True)
+    memory.nodes[OUTSIDE] = raft
+    async with raft, create_client(OUTSIDE, network=network, insecure=True) as client:
         assert await client.propose(b"entry") == b"entry:1"
 
 
@@ -216,12 +214,6 @@ def test_bootstrap_refuses_an_open_port_or_warns(caplog: pytest.LogCaptureFixtur
         Raft.bootstrap(1, OUTSIDE, MemStorage(), Tally())
     Raft.bootstrap(1, OUTSIDE, MemStorage(), Tally(), insecure=True)
     assert f"insecure: without a secret, anyone who reaches {OUTSIDE}" in caplog.text
-
-
-def test_bootstrap_refuses_a_secret_that_its_transport_would_ignore() -> None:
-    transport = MemoryNetwork().transport(LOCAL)
-    with pytest.raises(ConfigError, match=r"secret.* has no effect with transport"):
-        Raft.bootstrap(1, LOCAL, MemStorage(), Tally(), secret=OLD, transport=transport)
 
 
 def test_a_renewal_keeps_the_hosts(tls: TlsConfig) -> None:

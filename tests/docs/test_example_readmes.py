@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from examples.support.children import TOP
-from examples.support.program import RAFT_PORT_OFFSET, default_raft_addr
+from examples.support.program import RAFT_PORT_OFFSET
 from raftify.cli.main import main as raftify_cli
 from tests.docs.page_programs import run_curl
 from tests.support.ports import free_port_pair
@@ -143,7 +143,7 @@ async def test_the_repairs_of_kvstore_work(tmp_path: Path) -> None:
         async with program(*shlex.split(node), cwd=tmp_path, PYTHONPATH=str(TOP)) as process:
             await read_until(process, "serves HTTP")
             yield
-        address = default_raft_addr(re.findall(r"--http-addr (\S+)", node)[0])
+        address = re.findall(r"--http-addr (\S+)", node)[0]
         shutil.rmtree(tmp_path / "logs" / f"kvstore-{address.replace(':', '-')}")
 
     async def fail(request: str, message: str) -> None:

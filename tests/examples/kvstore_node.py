@@ -16,9 +16,9 @@ from tests.examples.web_node import WebNode, start_cluster
 class KvNode(WebNode):
     def __init__(self, directory: Path) -> None:
         super().__init__(
-            directory, "-m", "examples.kvstore", "--raft-addr", "{raft}",
-            "--http-addr", "{http}", "--log-dir", "{dir}",
-        )  # fmt: skip
+            directory, "-m", "examples.kvstore", "--http-addr", "{http}", "--log-dir", "{dir}"
+        )
+        self.cluster = self.raft_addr = self.http_addr
 
     async def post(
         self, path: str, body: bytes | None = b"", *, method: str = "POST"

@@ -141,7 +141,7 @@ BAD_BODIES: list[tuple[str, bytes, str]] = [
     ("/add-learner", b'[0, "127.0.0.1:1"]', "node id"),
     ("/add-learner", b'[2, "127.0.0.1:1", "a:b"]', "a:b"),
     ("/add-learner", b"[2, 7]", "must be a string"),
-    ("/add-learner", b'[2, "127.0.0.1:65000"]', "too high"),
+    ("/raft", b"x" * (3 << 20), "larger than 2097152 bytes"),
     ("/change-membership", b"[]", "a list of node ids"),
     ("/change-membership", b"[1,true]", "node id"),
     ("/change-membership", b"[1,1]", "twice"),
@@ -189,6 +189,5 @@ async def test_startup_errors_are_reported_in_one_line(tmp_path: Path) -> None:
         log_dir = str(running.directory / "log")
         assert "StorageLocked" in await other.cannot_start("--log-dir", log_dir)
         assert "cannot listen on" in await other.cannot_start("--http-addr", running.http_addr)
-        assert "cannot listen on" in await other.cannot_start("--raft-addr", running.raft_addr)
         assert "--http-addr: " in await other.cannot_start("--http-addr", "nowhere")
         assert "tick_interval" in await other.cannot_start("--tick", "-1")

@@ -36,7 +36,7 @@ async def roles(cluster: SimulatedCluster) -> list[SimulatedNode]:
 
 @asynccontextmanager
 async def poller_of(cluster: SimulatedCluster) -> AsyncIterator[ClusterPoller]:
-    def connect(address: str, _config: object) -> SimulatedRemote:
+    def connect(address: str, _config: object, **_: object) -> SimulatedRemote:
         return SimulatedRemote(cluster.network, Host(OPERATOR, None), address)
 
     addresses = [node.address for node in cluster.nodes.values()]

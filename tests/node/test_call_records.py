@@ -88,10 +88,12 @@ def machine_with(name: str, method: Callable[..., object]) -> Tally:
 
 
 def real_node(machine: AbstractStateMachine, directory: Path) -> Raft:
-    transport = MemoryNetwork().transport("node:1")
+    network = MemoryNetwork().network("node:1")
     storage = LmdbStorage.create(directory)
     config = Config(state_check_interval=0.1)
-    return Raft.bootstrap(1, "node:1", storage, machine, config, LOG, transport=transport)
+    return Raft.bootstrap(
+        1, "node:1", storage, machine, config, LOG, network=network, insecure=True
+    )
 
 
 def messages(caplog: pytest.LogCaptureFixture, level: int) -> str:

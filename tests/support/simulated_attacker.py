@@ -11,7 +11,6 @@ from raftify.errors import NodeRemoved, RaftifyError
 from raftify.testing.fault_injection.context import NotPossible, RunContext
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.network import ConnectionBroken, Host, Port
-from raftify.testing.simulation.rpc import SimulatedRemote
 from raftify.transport.interface import Handshake, PeerApi
 from raftify.transport.protocol.handshake import (
     peer_metadata,
@@ -48,7 +47,7 @@ async def deliver(
 
     def serve(port: Port, _data: bytes, reply: Callable[[bytes], None]) -> None:
         try:
-            action(port.service.service)
+            action(port.service._service)
         except RaftifyError as error:
             reply(encode_error(error))
         else:
@@ -76,7 +75,7 @@ def _is_protected(node: SimulatedNode) -> bool:
 async def attack_by_outsider(context: RunContext, random: Random) -> None:
     """Use the answers of a node to forge a handshake, an append and rejections."""
     cluster, node = context.cluster, context.pick_node(random)
-    remote = SimulatedRemote(cluster.network, HOST, node.address)
+    remote = cluster._connect(HOST, node.address, cluster.config)
     view = await remote.get_peers(timeout=3)
     answer = await remote.discover("", "", timeout=3)
     start_count = node.start_count

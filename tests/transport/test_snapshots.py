@@ -389,7 +389,7 @@ async def test_a_blocked_receiver_causes_a_timeout(
         one.transport.send([snapshot_message(2, 1, data)])
         assert await asyncio.to_thread(held.reached.wait, PATIENCE)
         # Not earlier: the timeout also limits the handshake, which is slow on a busy machine.
-        monkeypatch.setattr(snapshot_sender, "_PROGRESS_TIMEOUT", 0.2)
+        monkeypatch.setattr(snapshot_sender, "PROGRESS_TIMEOUT", 0.2)
         held.release.set()
         await one.node.until(lambda: one.node.snapshots)
     finally:

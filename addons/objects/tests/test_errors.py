@@ -7,7 +7,7 @@ import inspect
 import pytest
 
 from raftify.errors import RaftifyError
-from raftify.transport import RemoteNode
+from raftify.transport.interface import RemoteNode
 from raftify_objects import errors
 from tests.examples import test_http_status
 from tests.transport import test_calls

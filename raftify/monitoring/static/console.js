@@ -8,6 +8,7 @@ const TIMES = ["disk_seconds", "loop_seconds", "round_trip_seconds"];
 // An insecure cluster has no entry here, because it is shown as a warning.
 const SECURITY = {
   loopback: "No secret. Only programs on the same machine can connect.",
+  signed: "Signed with a secret. Encrypted only if the program uses HTTPS.",
   secret: "Encrypted, with a secret.",
   tls: "Encrypted, with certificates.",
 };

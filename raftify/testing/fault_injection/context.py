@@ -42,6 +42,7 @@ class RunConfig:
         mixed_configs: True if a node gets different settings at each restart.
         archive_logs: True if the nodes archive compacted entries.
         max_proposal_bytes: the proposal size that some nodes use as their limit.
+        own_network: see `simulate`.
     """
 
     seed: int | str
@@ -55,6 +56,7 @@ class RunConfig:
     mixed_configs: bool
     archive_logs: bool
     max_proposal_bytes: int
+    own_network: bool
 
 
 def draw_run_config(
@@ -91,6 +93,7 @@ def draw_run_config(
         mixed_configs=random.random() < 0.4,
         archive_logs=Random(f"{seed}/archived").random() < 0.3,
         max_proposal_bytes=max_proposal_bytes,
+        own_network=Random(f"{seed}/own network").random() < 0.1,
     )
 
 

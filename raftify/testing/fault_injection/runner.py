@@ -224,6 +224,7 @@ def run(
         config=draw_node_config(Random(f"{config.seed}/options"), config),
         observers=[simulation.invariants, *observers],
         trace=trace,
+        own_network=config.own_network,
     )
     report = simulation.report
     report.seconds, report.steps = outcome.seconds, outcome.steps

@@ -17,6 +17,7 @@ The files, in the order of reading:
     transport.py         the transport of a node
     rpc.py               calls over the network
     query_stream.py      the stream of queries
+    own_network.py       a program's own network, instead of these three
     disk.py              the real `LmdbStorage` on a simulated disk
     disk_lmdb.py         its LMDB environment
     disk_files.py        its files

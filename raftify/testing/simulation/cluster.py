@@ -10,6 +10,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, ParamSpec, TypeVar
@@ -24,8 +25,12 @@ from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
 from raftify.testing.simulation.network import Host, SimulatedNetwork
 from raftify.testing.simulation.node import NodeEnvironment, SimulatedNode
 from raftify.testing.simulation.observer import Observer
+from raftify.testing.simulation.own_network import network_of, with_secret
 from raftify.testing.simulation.rpc import SimulatedRemote
 from raftify.testing.simulation.trace import Failed, Trace
+from raftify.transport.interface import RemoteNode
+from raftify.transport.own_network.call import SignedNetwork
+from raftify.transport.own_network.remote import NetworkRemote
 
 P = ParamSpec("P")
 
@@ -46,6 +51,7 @@ def simulate(
     trace: Trace | None = None,
     logger: logging.Logger | None = None,
     timeout: float = 3600.0,
+    own_network: bool = False,
 ) -> SimulationResult:
     """Run `scenario` on a simulated cluster in virtual time.
 
@@ -72,6 +78,8 @@ def simulate(
         trace: records all events. By default, only their hash is kept.
         logger: receives the log records of all nodes. By default, they are discarded.
         timeout: maximum duration of the scenario in virtual seconds.
+        own_network: nodes and clients communicate as with the argument `network` of `Raft.open`,
+            instead of as with gRPC.
 
     Returns:
         The duration of the run and its trace.
@@ -95,6 +103,7 @@ def simulate(
         cluster = SimulatedCluster(
             loop, seed, machine, config=config, observers=observers, trace=trace, logger=logger
         )
+        cluster.has_own_network = own_network
         limit = asyncio.timeout(timeout)
         try:
             async with limit:
@@ -226,6 +235,7 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
             else share_network_with.network
         )
         self._sharing = share_network_with
+        self.has_own_network = share_network_with is not None and share_network_with.has_own_network
         self.nodes: dict[int, SimulatedNode[Machine_co]] = {}
         self.initial_peers = Peers()
         self.config = Config() if config is None else config
@@ -358,25 +368,21 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
             name = f"client{self._clients}"
         host = Host(name, None)
         self.network.register_host(name)
-
-        def connect(
-            address: str,
-            config: Config,
-            *,
-            cluster_id: str = "",
-            to_id: int = 0,
-        ) -> SimulatedRemote:
-            return SimulatedRemote(
-                self.network, host, address, config, cluster_id=cluster_id, to_id=to_id
-            )
-
         return create_client(
             addresses or [node.address for node in self.nodes.values()],
             timeout=timeout,
             config=replace(self.config, spread_reads=True) if spread_reads else self.config,
-            connect=connect,
+            connect=partial(self._connect, host),
             source=Random(f"{self.seed}/{name}"),
         )
+
+    def _connect(self, host: Host, address: str, config: Config, **target: Any) -> RemoteNode:
+        """Return a connection from the client `host` to a node; see `raftify.transport.connect`."""
+        if not self.has_own_network:
+            return SimulatedRemote(self.network, host, address, config, **target)
+        send = network_of(self.network, host)
+        signed = SignedNetwork(send, with_secret(config), self.network.random)
+        return NetworkRemote(signed, address, config, **target)
 
     # -- waiting ----------------------------------------------------------------------------
 

@@ -38,6 +38,7 @@ from raftify.testing.simulation.instrumentation import (
 )
 from raftify.testing.simulation.network import Host, SimulatedNetwork
 from raftify.testing.simulation.observer import DurableView, ObserverDispatch
+from raftify.testing.simulation.own_network import SimulatedProgram
 from raftify.testing.simulation.process import IN_CALL, Process
 from raftify.testing.simulation.trace import (
     Persisted,
@@ -66,6 +67,7 @@ class NodeEnvironment(ObserverDispatch, Generic[Machine_co]):
     config: Config
     logger: logging.Logger
     make_machine: Callable[[], Machine_co]
+    has_own_network: bool
 
     def config_of(self, node: SimulatedNode) -> Config:
         """Return the settings that `node` starts with: its own ones, or those of the cluster."""
@@ -274,7 +276,8 @@ class SimulatedNode(Generic[Machine_co]):
             self.id = identity.node_id or -int(identity.store_id, 16)
         self.machine = cluster.make_machine()
         executors = self._create_threads(process, random)
-        transport = SimulatedTransport(
+        kind = SimulatedProgram if cluster.has_own_network else SimulatedTransport
+        transport = kind(
             cluster.network, self._host, self.address, config, random, self._on_send, cluster.logger
         )
         self._runtime = InstrumentedNode(

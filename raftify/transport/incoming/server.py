@@ -151,10 +151,11 @@ class RaftServicer(RaftServiceServicer):
         # Only one thread decodes the batches of non-members, because threads compete with the event
         # loop for the interpreter.
         self._non_member_lock = asyncio.Lock()
-        self._sessions: set[ProposeSession] = set()
+        # The next three are dicts, because a simulation needs the same order in each run.
+        self._sessions: dict[ProposeSession, None] = {}
         #: The tasks of backups and of the streams of peers, and those of other RPCs; see `close`.
-        self._peer_calls: set[asyncio.Task[object]] = set()
-        self._other_calls: set[asyncio.Task[object]] = set()
+        self._peer_calls: dict[asyncio.Task[object], None] = {}
+        self._other_calls: dict[asyncio.Task[object], None] = {}
         self._closing = False
         self.services = GrpcRouter(self, self._admit_reader, config, logger)
         # Health checks have their own limit: a probe must not fail because the node is busy.
@@ -383,12 +384,12 @@ class RaftServicer(RaftServiceServicer):
                     calls=latencies.write if writes else latencies.read,
                     leader=self._leader_for(caller, context),
                 )
-                self._sessions.add(session)
+                self._sessions[session] = None
                 try:
                     is_machine = caller.node_id or caller.machine_name
                     await session.serve(read_from_machine if is_machine else context.read)
                 finally:
-                    self._sessions.discard(session)
+                    del self._sessions[session]
                     last_request = (LAST_REQUEST_KEY, str(session.last_request_id))
                     context.set_trailing_metadata((last_request,))
 
@@ -440,7 +441,7 @@ class RaftServicer(RaftServiceServicer):
         self,
         name: str,
         context: RpcContext,
-        calls: set[asyncio.Task[object]],
+        calls: dict[asyncio.Task[object], None],
         work: Callable[[], Awaitable[A]],
     ) -> A:
         """Run `work`, and convert its exception to a gRPC status.
@@ -450,8 +451,8 @@ class RaftServicer(RaftServiceServicer):
         """
         task = asyncio.current_task()
         assert task is not None
-        calls.add(task)
-        task.add_done_callback(calls.discard)
+        calls[task] = None
+        task.add_done_callback(calls.pop)
         try:
             self._check_open()
             return await work()

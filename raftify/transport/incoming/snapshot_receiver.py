@@ -37,7 +37,7 @@ from typing import Final, TypeAlias
 from raftify.concurrency.threads import run_in_pool
 from raftify.config import Config
 from raftify.core.types import Message, Snapshot
-from raftify.errors import MalformedMessage, TransportError
+from raftify.errors import MalformedMessage, Overloaded, TransportError
 from raftify.transport.interface import Handshake, PeerApi
 from raftify.transport.protocol.handshake import check_snapshot
 from raftify.wire import raft_service_pb2 as pb
@@ -105,8 +105,8 @@ class SnapshotReceiver:
         except BaseException:
             # Runs after the writes that the thread still has to finish. If the thread could not
             # start, no file was created.
-            with suppress(RuntimeError):
-                thread.submit(arrival.abort)
+            with suppress(Overloaded):
+                run_in_pool(thread, arrival.abort)
             raise
         await self._service.receive([message])
         return pb.SnapshotReceipt(size_bytes=descriptor.size_bytes)
@@ -121,8 +121,8 @@ class SnapshotReceiver:
             return
         self._closed = True
         try:
-            idle = asyncio.wrap_future(self._thread.submit(lambda: None))
-        except RuntimeError:
+            idle = run_in_pool(self._thread, lambda: None)
+        except Overloaded:
             return  # no thread can start, or the exiting interpreter has already joined it
         self._thread.shutdown(wait=False)
         grace = max(grace, _THREAD_GRACE)

@@ -98,7 +98,8 @@ _MAX_ANSWER_BYTES: Final = 2 << 20
 _MAX_ANSWER_NODES: Final = 2048
 
 
-def _milliseconds(timeout: float) -> int:
+def milliseconds(timeout: float) -> int:
+    """Convert seconds for a field `timeout_ms`."""
     # At least 1, because 0 would select the node's default. The field has 32 bits.
     return max(1, min(int(timeout * 1000), 0xFFFFFFFF))
 
@@ -120,7 +121,7 @@ class RpcClient(ABC):
     async def _call(self, rpc: Rpc[Q, A], request: Q, *, timeout: float) -> A:
         """Like `_send`, but also write `timeout` into the request, if it has a field for it."""
         if hasattr(request, "timeout_ms"):
-            request.timeout_ms = _milliseconds(timeout)
+            request.timeout_ms = milliseconds(timeout)
         return await self._send(rpc, request, timeout)
 
     def query(
@@ -251,7 +252,7 @@ class RpcClient(ABC):
         is_temporary: bool = False,
     ) -> None:
         request = pb.BackupRequest(stale=stale, is_temporary=is_temporary)
-        request.timeout_ms = _milliseconds(timeout)
+        request.timeout_ms = milliseconds(timeout)
         await self._receive_backup(request, write, timeout)
 
     async def _receive_backup(

@@ -165,7 +165,7 @@ def _same(known: Message | None, message: Message) -> bool:
 
 
 #: Seconds in which the receiver must accept the connection, the call or a chunk.
-_PROGRESS_TIMEOUT: Final = 15.0
+PROGRESS_TIMEOUT: Final = 15.0
 #: Minimum seconds between two warnings about one peer.
 _WARNING_INTERVAL: Final = 30.0
 
@@ -266,7 +266,7 @@ class GrpcSnapshotSender(SnapshotSender):
             handshake = self._service.handshake(peer_id)
             dialer = Dialer(self.addresses[peer_id], self._config, name=handshake.to_name)
             stack.push_async_callback(dialer.close)
-            stub = await dialer.stub(timeout=_PROGRESS_TIMEOUT)
+            stub = await dialer.stub(timeout=PROGRESS_TIMEOUT)
             call: _Call = stub.InstallSnapshot(
                 metadata=peer_metadata(handshake),
                 # gRPC computes its deadline from the wall clock, which a test of the program may
@@ -313,14 +313,12 @@ async def _write(call: _Call, chunk: pb.SnapshotChunk) -> None:
 
 @asynccontextmanager
 async def _progress_timeout(what: str) -> AsyncIterator[None]:
-    """Raise TransportError if the block exceeds `_PROGRESS_TIMEOUT`. `what` names the step."""
+    """Raise TransportError if the block exceeds `PROGRESS_TIMEOUT`. `what` names the step."""
     try:
-        async with asyncio.timeout(_PROGRESS_TIMEOUT):
+        async with asyncio.timeout(PROGRESS_TIMEOUT):
             yield
     except TimeoutError:
-        raise TransportError(
-            f"the receiver did not {what} within {_PROGRESS_TIMEOUT:g} s"
-        ) from None
+        raise TransportError(f"the receiver did not {what} within {PROGRESS_TIMEOUT:g} s") from None
 
 
 def _close_opened(opening: asyncio.Future[BinaryIO | None]) -> None:

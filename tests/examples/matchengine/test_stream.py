@@ -92,8 +92,9 @@ async def start_cluster(size: int = 1, **options: Any) -> AsyncIterator[list[Nod
         for n, peer in peers.items():
             raft = Raft.bootstrap(
                 n, peer.address, MemStorage.create(), MatchMachine(Limits(max_trades=MAX_TRADES)),
-                config, transport=network.transport(peer.address),
+                config, network=network.network(peer.address), insecure=True,
             )  # fmt: skip
+            network.nodes[peer.address] = raft
             nodes.append(Node(await stack.enter_async_context(raft), **options))
         for node in nodes:
             node.task = group.create_task(node.serve())

@@ -18,6 +18,7 @@ import logging
 import sys
 import threading
 from typing import Any
+from unittest.mock import patch
 
 from examples.support.children import Handler, serve_commands
 from raftify import ClusterJoinTicket, Config, Raft, new_event_loop
@@ -138,9 +139,8 @@ async def run(arguments: argparse.Namespace) -> None:
     identity = storage.identity()
     node_id = ticket.reserved_id if ticket else identity.node_id if identity else 1
     transport = RoutedTransport(address, config, logger, routes)
-    raft = Raft.bootstrap(
-        node_id, address, storage, Registers(), config, logger, transport=transport
-    )
+    with patch("raftify.api.raft.create_transport", return_value=transport):
+        raft = Raft.bootstrap(node_id, address, storage, Registers(), config, logger)
     running = asyncio.create_task(raft.run())
     if ticket is not None:
         try:

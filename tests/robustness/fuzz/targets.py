@@ -54,6 +54,7 @@ TARGETS = Targets(
         "machines": ("examples", r"^examples\.(?!support)"),
         "administration": ("cluster", r"raftify\.(cluster|peers)|_handlers|loop\.(conf|prop)"),
         "answers": ("cluster", r"raftify\.(client|cluster|peers)|remote_node"),
+        "handle": ("own_network", r"transport\.(own_network|incoming|protocol)"),
         "protobuf": ("wire", r"raftify\.(wire|peers)|confchange_codec"),
         "metadata": ("wire", r"protocol\.handshake|raftify\.peers"),
         "core": ("wire", r"raftify\.core"),

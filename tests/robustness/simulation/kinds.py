@@ -9,6 +9,7 @@ from raftify.testing.fault_injection.program import RunSeed
 #: The module of each kind.
 KINDS = {
     "full": "tests.robustness.simulation.full_run",
+    "network": "tests.robustness.simulation.network_run",
     "focused": "tests.robustness.simulation.focused.run",
     "core": "tests.robustness.simulation.core.core_run",
     "start": "tests.cluster.lifecycle_run",

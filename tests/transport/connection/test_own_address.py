@@ -129,12 +129,3 @@ async def test_the_advertised_name_need_not_be_known_locally() -> None:
     )  # fmt: skip
     async with asyncio.timeout(20), raft:
         assert await raft.propose(b"entry") == b"entry:1"
-
-
-def test_listen_address_needs_the_default_transport() -> None:
-    transport = GrpcTransport("127.0.0.1:7171", Config(), LOGGER)
-    with pytest.raises(ConfigError, match="listen_address has no effect with transport"):
-        Raft.bootstrap(
-            1, "127.0.0.1:7171", MemStorage(), Tally(),
-            listen_address="127.0.0.1:7172", transport=transport,
-        )  # fmt: skip

@@ -17,8 +17,9 @@ from raftify import Config, Raft, Session, TlsConfig
 from raftify.callers import REQUEST, SESSION_PREFIX, Caller
 from raftify.errors import PermissionDenied, SessionExpired
 from raftify.sessions import OPEN_ENTRY, WithHeader, with_owner
-from raftify.transport import RemoteNode, connect
+from raftify.transport import connect
 from raftify.transport.connection.authority import Authority
+from raftify.transport.interface import RemoteNode
 from raftify.transport.protocol.rpcs import PROPOSE
 from raftify.wire import raft_service_pb2 as pb
 from raftify_objects import Node, State, command

@@ -29,7 +29,7 @@ class Simulation:
         cluster.network.register_host(OPERATOR)
 
     async def status(self) -> list[Problem]:
-        def connect(address: str, _config: object) -> SimulatedRemote:
+        def connect(address: str, _config: object, **_: object) -> SimulatedRemote:
             return SimulatedRemote(self._cluster.network, Host(OPERATOR, None), address)
 
         poller = ClusterPoller([*self.addresses.values()], self._cluster.config, timeout=1)

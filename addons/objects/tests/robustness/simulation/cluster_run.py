@@ -448,7 +448,8 @@ def run_seed(
     DICE.seed(f"{seed}/dice")
     size = size or Random(f"{seed}/size").choice([1, 2, 3, 3, 3, 3, 5])
     config = draw_run_config(seed, size=size, seconds=seconds)
-    config = replace(config, fault_interval=min(config.fault_interval, 1.0))
+    # A `Node` has no argument `network`.
+    config = replace(config, fault_interval=min(config.fault_interval, 1.0), own_network=False)
     # A test that selects its faults gets no other ones.
     sessions_expire = faults is ALL_FAULTS and Random(f"{seed}/has expiry").random() < 0.6
     has_leases |= faults is ALL_FAULTS and Random(f"{seed}/has leases").random() < 0.6

@@ -327,6 +327,7 @@ def run_seed(
     config = draw_run_config(seed, size=size or random.choice([1, 3, 3]), seconds=seconds)
     # With more faults, the cluster would rarely have a leader for long enough to switch.
     config = replace(config, fault_interval=max(config.fault_interval, 4.0))
+    config = replace(config, own_network=False)  # a `Node` has no argument `network`
     site = _Site()
 
     def create_actors(context: RunContext) -> list[Actor]:

@@ -1,0 +1,187 @@
+"""NetworkRemote: a node at an address of an own network, with the methods of `NodeApi`.
+
+Each read and each rare request is one call. Proposals travel in batches, and only one batch of a
+connection is in flight. So they keep their order, and they cannot take all connections of the
+program's HTTP client, which the heartbeats need, too. The proposals of a batch get their results
+together, unless these are large.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from typing import Any
+
+from raftify.callers import Caller
+from raftify.concurrency.tasks import Deadline
+from raftify.config import Config
+from raftify.errors import (
+    MalformedMessage,
+    NodeStopped,
+    OutcomeUnknown,
+    PeerUnreachable,
+    RaftifyError,
+)
+from raftify.transport.incoming.propose_server import ProposeSession
+from raftify.transport.interface import BackupWriter, Handshake, RemoteNode
+from raftify.transport.outgoing.call_streams import ProposalQueue, request_fields
+from raftify.transport.outgoing.remote_node import RpcClient
+from raftify.transport.own_network.call import NetworkCall, SignedNetwork
+from raftify.transport.protocol.handshake import caller_metadata
+from raftify.transport.protocol.rpcs import BACKUP, A, Q, Rpc
+from raftify.wire import codec
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.records import BackupChunk
+
+
+class NetworkRemote(RpcClient):
+    """Implements `RemoteNode`. The arguments are like those of `GrpcRemoteNode`."""
+
+    def __init__(
+        self,
+        network: SignedNetwork,
+        address: str,
+        config: Config,
+        *,
+        cluster_id: str = "",
+        to_id: int = 0,
+        on_closed: Callable[[RemoteNode], None] | None = None,
+    ) -> None:
+        self._network = network
+        self._address = address
+        self._config = config
+        self._to_id = to_id
+        self._caller: Handshake | None = None
+        self._metadata = caller_metadata(cluster_id, to_id)
+        self._on_closed = on_closed
+        self._is_closed = False
+        #: The event loop of `_calls` and `_proposals`; None before the first call.
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def applied_index(self) -> int:
+        return self._proposals.applied_index
+
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
+        if caller is not None:
+            self._caller, self._to_id = caller, caller.to_id
+        self._metadata = caller_metadata(
+            cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
+        )
+
+    async def close(self) -> None:
+        """Fail the pending calls, and refuse further ones."""
+        self._enter_loop()
+        self._is_closed = True
+        await self._proposals.close()
+        for call in self._calls:
+            call.interrupt()
+        if self._on_closed is not None:
+            self._on_closed(self)
+
+    def _enter_loop(self) -> None:
+        """Forget the calls of an earlier event loop, such as an earlier `asyncio.run`."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._loop = loop
+            # A dict, because a simulation needs the same order in each run.
+            self._calls: dict[NetworkCall, None] = {}
+            new_call = partial(self._new_call, ProposeSession.NAME, is_mutation=True)
+            self._proposals = _Batches(self._address, self._config, new_call)
+
+    @contextmanager
+    def _new_call(self, method: str, *, is_mutation: bool) -> Iterator[NetworkCall]:
+        """Yield a call that `close` interrupts."""
+        self._enter_loop()
+        if self._is_closed:
+            raise PeerUnreachable(f"the connection to {self._address} was closed by this program")
+        calls = self._calls
+        call = NetworkCall(
+            self._network, self._address, method, self._metadata, is_mutation=is_mutation
+        )
+        calls[call] = None
+        try:
+            yield call
+        finally:
+            del calls[call]
+
+    def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
+        self._enter_loop()
+        return self._proposals.propose(data, timeout)
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        self._enter_loop()
+        return self._proposals.propose(data, timeout, request_fields(caller))
+
+    async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
+        message: Any = request
+        with self._new_call(rpc.name, is_mutation=rpc.is_mutation) as call:
+            responses = await call.send(message.SerializeToString(), timeout)
+        try:
+            return codec.parse(rpc.response, b"".join(responses))
+        except MalformedMessage as error:
+            kind = OutcomeUnknown if rpc.is_mutation else MalformedMessage
+            raise kind(f"the response of {self._address} cannot be read") from error
+
+    async def _receive_backup(
+        self, request: pb.BackupRequest, write: BackupWriter, timeout: float
+    ) -> None:
+        with self._new_call(BACKUP.name, is_mutation=False) as call:
+            while responses := await call.send(request.SerializeToString(), timeout):
+                chunk = codec.parse(pb.BackupResponse, responses[0])
+                await write(BackupChunk(chunk.data, chunk.total_bytes))
+                request = pb.BackupRequest()  # confirms the chunk
+
+
+class _Batches(ProposalQueue):
+    """Sends each batch of proposals as one call of ProposeStream."""
+
+    def __init__(
+        self,
+        address: str,
+        config: Config,
+        new_call: Callable[[], AbstractContextManager[NetworkCall]],
+    ) -> None:
+        super().__init__(address, config)
+        self._new_call = new_call
+
+    async def _run_stream(self) -> None:
+        batch = self._take_batch()
+        if not batch.items:
+            return
+        try:
+            with self._new_call() as call:
+                await self._send_batch(call, batch)
+        except RaftifyError as error:
+            self._fail_sent(error)
+            raise PeerUnreachable(f"an earlier proposal to {self._address} failed") from error
+
+    async def _send_batch(self, call: NetworkCall, batch: pb.ProposeBatch) -> None:
+        """Resolve the futures of `batch`. Raise the error for the proposals without a result."""
+        deadline = Deadline(max(item.timeout_ms for item in batch.items) / 1000)
+        response = await call.exchange(batch.SerializeToString(), deadline.remaining())
+        if response.HasField("error") and not response.last_request_id:
+            # The node has not read the batch. If it is stopping, another node can take it.
+            error = codec.error_from_wire(response.error)
+            raise PeerUnreachable(str(error)) if isinstance(error, NodeStopped) else error
+        try:
+            self._read_results(response)
+            while not response.is_last:
+                response = await call.exchange(None, deadline.remaining())
+                self._read_results(response)
+        except RaftifyError as error:
+            # The node has the batch, so no error may say that the batch had no effect.
+            raise OutcomeUnknown(f"the results of {self._address} were lost: {error}") from error
+        if response.last_request_id:
+            self._fail_unread(response.last_request_id)
+        self._fail_sent(OutcomeUnknown(f"{self._address} ended the call before its result"))
+
+    def _read_results(self, response: pb.NetworkResponse) -> None:
+        for message in response.messages:
+            self._on_results(codec.parse(pb.ProposeResults, message))

@@ -1,0 +1,171 @@
+"""Callers without the secret, at the public route of `Raft.handle` and on the network."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from random import Random
+from unittest.mock import patch
+
+import pytest
+
+from raftify import Config, Raft
+from raftify.config.secret import generate_secret
+from raftify.core.types import Message, MessageType
+from raftify.errors import (
+    CertificateRejected,
+    MalformedMessage,
+    OutcomeUnknown,
+    PeerRejected,
+    PeerUnreachable,
+    PermissionDenied,
+)
+from raftify.testing import MemoryNetwork
+from raftify.testing.simulation.network import flip_bit
+from raftify.transport.interface import Handshake
+from raftify.transport.own_network import transport
+from raftify.transport.own_network.call import Network, NetworkCall, SignedNetwork
+from raftify.transport.own_network.signatures import SIGNATURE_BYTES, WRONG_SECRET, Signer
+from raftify.transport.protocol.handshake import peer_metadata
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.framing import pack_batch
+from tests.transport.own_network.cluster import SECRET, Cluster, Echo, cluster_of, step_of
+
+pytestmark = pytest.mark.real
+
+
+class Eavesdropper:
+    """Records each request of a client's write or read, with its response."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.seen: list[tuple[bytes, bytes]] = []
+        cluster.proxy = self._record
+
+    async def _record(self, address: str, request: bytes, send: Network) -> bytes:
+        response = await send(address, request)
+        if step_of(request).method in ("ProposeStream", "Query"):
+            self.seen.append((request, response))
+        return response
+
+
+async def test_a_request_without_a_valid_signature_is_not_decoded_and_changes_nothing(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with cluster_of(1) as cluster, cluster.client() as client:
+        eavesdropper = Eavesdropper(cluster)
+        await client.propose(b"entry")
+        [(request, response)] = eavesdropper.seen
+        content, random = request[SIGNATURE_BYTES:], Random(1)
+        others = (Config(insecure=True), Config(secret=generate_secret()))
+        forgeries = [
+            b"",
+            content,
+            response,
+            request + b"\0",
+            bytes(SIGNATURE_BYTES) + content,
+            random.randbytes(8 << 20),
+            *(Signer(config).sign_request(content).encode() for config in others),
+            *(request[:size] for size in range(len(request))),
+            *(flip_bit(request, random) for _ in range(500)),
+        ]
+        tasks = asyncio.all_tasks()
+        caplog.clear()
+        with caplog.at_level(logging.DEBUG), patch.object(transport, "decode_request") as decode:
+            for forgery in forgeries:
+                assert await cluster.nodes[1].handle(forgery) == WRONG_SECRET
+        assert (decode.called, caplog.records, asyncio.all_tasks()) == (False, [], tasks)
+        assert await cluster.counts() == {"entry": 1}
+
+
+async def test_no_request_makes_a_node_open_its_directory(tmp_path: Path) -> None:
+    network = MemoryNetwork().network("a:1")
+    raft = Raft.open(
+        Echo(), address="a:1", cluster="a:1", data_dir=tmp_path, network=network, secret=SECRET
+    )
+    signed = Signer(Config(secret=SECRET)).sign_request(b"")
+    assert await raft.handle(b"x" * 100) == WRONG_SECRET
+    response = pb.NetworkResponse.FromString(
+        signed.verify_response(await raft.handle(signed.encode())) or b""
+    )
+    assert response.error.kind == PeerUnreachable.__name__
+    assert [*tmp_path.iterdir()] == []  # noqa: ASYNC240
+
+
+async def test_a_client_with_another_secret_is_told_so() -> None:
+    async with cluster_of(1) as cluster, cluster.client(secret=generate_secret()) as client:
+        with pytest.raises(CertificateRejected):
+            await client.propose(b"entry")
+        assert await cluster.counts() == {}
+
+
+async def test_a_cluster_can_change_its_secret() -> None:
+    new = generate_secret()
+    async with cluster_of(0) as cluster:
+        await cluster.add(f"{SECRET},{new}")
+        second = await cluster.add(f"{new},{SECRET}")
+        await second.propose(b"entry")
+        for secret in (SECRET, new):
+            async with cluster.client(secret=secret) as client:
+                assert await client.query(b"entry") == b"1"
+
+
+async def test_an_old_response_fits_no_other_request() -> None:
+    async def replay(address: str, request: bytes, send: Network) -> bytes:
+        if step_of(request).method == "Query" and old:
+            return old.pop()
+        return await send(address, request)
+
+    async with cluster_of(1) as cluster, cluster.client() as client:
+        eavesdropper = Eavesdropper(cluster)
+        assert await client.query(b"entry") == b"0"
+        old = [response for _, response in eavesdropper.seen]
+        await client.propose(b"entry")
+        cluster.proxy = replay
+        assert await client.query(b"entry") == b"1"
+        assert not old
+
+
+async def test_a_forged_refusal_does_not_cause_a_second_write() -> None:
+    async def refuse(address: str, request: bytes, send: Network) -> bytes:
+        response = await send(address, request)
+        return WRONG_SECRET if step_of(request).method == "ProposeStream" else response
+
+    async with cluster_of(1) as cluster, cluster.client() as client:
+        cluster.proxy = refuse
+        with pytest.raises(OutcomeUnknown):
+            await client.propose(b"entry")
+        assert await cluster.counts() == {"entry": 1}
+
+
+async def test_a_replay_repeats_a_write_unless_it_has_a_session() -> None:
+    """The threat model says so."""
+    async with cluster_of(1) as cluster, cluster.client() as client:
+        eavesdropper = Eavesdropper(cluster)
+        await client.propose(b"plain")
+        await client.session().propose(b"in a session")
+        for request, _ in eavesdropper.seen:
+            await cluster.nodes[1].handle(request)
+        assert await cluster.counts() == {"plain": 2, "in a session": 1}
+
+
+async def test_the_secret_alone_does_not_make_a_member() -> None:
+    async with cluster_of(2) as cluster:
+        state = cluster.nodes[1]._node.state
+        term = state.term
+        claim = Handshake(state.identity.cluster_id, 2, 1, cluster_uid=state.cluster_uid)
+        network = SignedNetwork(cluster.network("outsider"), Config(secret=SECRET), Random())
+        heartbeat = Message(MessageType.HEARTBEAT, 1, 2, term + 9)
+        for method in ("Messages", "InstallSnapshot"):
+            call = NetworkCall(network, "n1:1", method, peer_metadata(claim))
+            with pytest.raises((PeerRejected, PermissionDenied)):
+                await call.send(pack_batch([heartbeat]), 20)
+        await cluster.nodes[1].propose(b"entry")
+        assert state.term == term
+
+
+async def test_a_request_in_many_steps_has_a_limit() -> None:
+    async with cluster_of(1, max_send_queue_bytes=1 << 20) as cluster:
+        network = SignedNetwork(cluster.network("client"), Config(secret=SECRET), Random())
+        with pytest.raises(MalformedMessage):
+            await NetworkCall(network, "n1:1", "Query", ()).send(bytes(10 << 20), 20)

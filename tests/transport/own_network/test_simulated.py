@@ -1,0 +1,40 @@
+"""Failover and repeatability of an own network, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftify.testing.fault_injection.context import draw_run_config
+from raftify.testing.invariants import AllInvariants
+from raftify.testing.simulation import SimulatedCluster, simulate
+from tests.robustness.simulation import network_run
+from tests.support.machines import Tally
+from tests.support.simulation import stop_all
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_killed_leader_of_an_idle_cluster_is_replaced_before_the_election_timeout(
+    seed: int,
+) -> None:
+    async def scenario(cluster: SimulatedCluster[Tally]) -> None:
+        await cluster.start(3, first_leader=1)
+        await asyncio.sleep(2 + cluster.random.random())
+        cluster.nodes[1].crash(power_lost=False)
+        killed = cluster.now
+        await cluster.until(lambda: any(node.leads for node in cluster.running()))
+        assert cluster.now - killed < cluster.config.election_timeout / 3
+        await stop_all(cluster)
+
+    simulate(scenario, machine=Tally, seed=seed, observers=[AllInvariants()], own_network=True)
+
+
+def test_one_seed_in_ten_has_an_own_network() -> None:
+    assert 70 < sum(draw_run_config(seed).own_network for seed in range(1000)) < 130
+
+
+@pytest.mark.slow
+def test_a_run_with_snapshots_is_repeatable() -> None:
+    first, second = (network_run.run_seed(0, seconds=15) for _ in range(2))
+    assert first.digest == second.digest
