@@ -1,4 +1,4 @@
-"""Durable storage of a node: the interface `StableStorage`, `LmdbStorage` and `MemStorage`.
+"""Durable storage of a node: `LmdbStorage`, `KeyValueStorage` and `MemStorage`.
 
 interface.py        the contract with the node
 log_state.py        checks each change against the rules of Raft
@@ -6,6 +6,7 @@ memory.py           `MemStorage`, the shortest implementation
 backend.py          the interfaces of a database and of its files
 records/            the log as checksummed records in such a database
 lmdb/               `LmdbStorage`, the default
+key_value/          `KeyValueStorage`, for a database of the program's choice
 rocksdb/            `RocksDbStorage`, which needs an extra package
 snapshot_files.py   writes, checks, reads and deletes snapshots
 restart_files.py    the files that a node leaves for its next start
@@ -16,11 +17,15 @@ history/            for tools: `LogReader`, the archive of compacted entries, an
 from raftify.storage.history.log_archive import ArchiveReader
 from raftify.storage.history.log_reader import LogReader
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
+from raftify.storage.key_value.interface import KeyValueStore
+from raftify.storage.key_value.storage import KeyValueStorage
 from raftify.storage.lmdb.storage import LmdbStorage
 from raftify.storage.memory import MemStorage
 
 __all__ = [
     "ArchiveReader",
+    "KeyValueStorage",
+    "KeyValueStore",
     "LmdbStorage",
     "LogReader",
     "MemStorage",

@@ -49,6 +49,9 @@ FULL_ERRORS: Final = frozenset(
     code for code in (errno.ENOSPC, errno.EFBIG, getattr(errno, "EDQUOT", None)) if code
 )
 
+#: If a write fails and less disk space than this is free, the disk counts as full.
+MIN_FREE_BYTES: Final = 1 << 20
+
 #: Ends the messages about corrupted data. They do not recommend to restore a backup of the log: a
 #: node with an old log has lost votes and acknowledged entries, which Raft does not tolerate.
 RECOVERY_HINT: Final = (
@@ -67,7 +70,7 @@ _GROUP_AND_OTHERS: Final = 0o077
 #: these names are checked for symbolic links and permissions, because the directory can also have
 #: files of other programs.
 LOG_NAMES: Final = re.compile(
-    r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb))(\.new)?(-lock)?|snapshots|old-\d+"
+    r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb|store))(\.new)?(-lock)?|snapshots|old-\d+"
     r"|restore\.(new|moving)"
 )
 #: The same for an archive: its files, and the subdirectories that are named by a hash of a store
@@ -106,7 +109,6 @@ class Cursor(Protocol):
     def last(self) -> bool: ...
     def next(self) -> bool: ...
     def prev(self) -> bool: ...
-    def set_key(self, key: bytes, /) -> bool: ...
     def set_range(self, key: bytes, /) -> bool: ...
     def key(self) -> bytes: ...
     def item(self) -> tuple[bytes, bytes]: ...

@@ -165,6 +165,12 @@ FUNCTIONS: Final[Table] = {
     "Address.parse": {"text": "address"},
     "Peers": {"peers": "peers"},
     "Config.load": {"path": "file", "environment": "environment"},
+    "KeyValueStorage.create": {
+        "backend": "backend",
+        "log_dir": "directory",
+        "config": "config",
+        "logger": "logger",
+    },
     "LmdbStorage.create": {"log_dir": "directory", "config": "config", "logger": "logger"},
     "LogReader.open": {"path": "directory"},
     "RocksDbStorage.create": {"log_dir": "directory", "config": "config", "logger": "logger"},

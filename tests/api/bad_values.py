@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, Peer
+from examples.kvstore.log_store import SqliteStore
+from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, KeyValueStore, Peer
 from raftify.core import Message, MessageType
 
 #: The setting `max_proposal_bytes` of the tested node.
@@ -174,6 +175,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "source": Kind(None, (7, "seed")),
     "transport": Kind(None, (7, "grpc", Anything())),
     "logger": Kind(None, (7, "stderr", print)),
+    "backend": Kind(SqliteStore, (7, "sqlite", Anything(), KeyValueStore)),
     "fsm": Kind(None, (None, 7, "machine", Anything())),
     "storage": Kind(None, (None, 7, "./logs", Anything())),
     "directory": Kind(

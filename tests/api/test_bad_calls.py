@@ -30,7 +30,7 @@ from raftify.api.wait import Wait
 from raftify.config import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
-from raftify.storage import ArchiveReader, LogReader
+from raftify.storage import ArchiveReader, KeyValueStorage, LogReader
 from raftify.storage.rocksdb import RocksDbStorage
 from tests.api import bad_calls
 from tests.api.bad_calls import (
@@ -148,6 +148,7 @@ async def test_functions_without_a_node(
         "Peers": Peers,
         "Address.parse": Address.parse,
         "Config.load": Config.load,
+        "KeyValueStorage.create": KeyValueStorage.create,
         "LmdbStorage.create": LmdbStorage.create,
         "LogReader.open": LogReader.open,
         "RocksDbStorage.create": RocksDbStorage.create,

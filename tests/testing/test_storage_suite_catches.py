@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.nested_pytest import Results, run_suites
-from tests.testing.broken import lives, suites
+from tests.testing.broken import lives, stores, suites
 from tests.testing.broken.correct import ReopenableStorage
 
 FILE = Path(suites.__file__)
@@ -61,3 +61,11 @@ def test_correct_backend_survives_kills(tmp_path: Path) -> None:
     killed = run_suites(tmp_path, FILE, "-k", "survive_a_kill", only=["::TestFileStorage"])
     assert killed.failed == {}
     assert killed.passed == {"TestFileStorage": 2}
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(("store", "case"), stores.CAUGHT_BY)
+def test_broken_store_is_detected(tmp_path: Path, store: type, case: str) -> None:
+    name = f"Test{store.__name__}"
+    found = run_suites(tmp_path, Path(stores.__file__), only=[f"::{name}::{case}"])
+    assert found.failed == {name: {case}}

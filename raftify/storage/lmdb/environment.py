@@ -49,6 +49,7 @@ from raftify.errors import (
 )
 from raftify.storage.backend import (
     FULL_ERRORS,
+    MIN_FREE_BYTES,
     RECOVERY_HINT,
     StorageSpace,
     Transaction,
@@ -60,8 +61,6 @@ from raftify.storage.records.format import LOG_DB, META_DB
 
 #: The free bytes of the map that `reserved_space` provides, also if the map is full.
 _RESERVED_BYTES: Final = 16 << 20
-#: If a write fails with an I/O error and less disk space than this is free, the disk is full.
-_MIN_FREE_BYTES: Final = 1 << 20
 
 #: Size of the file with the suffix "-lock".
 _LOCK_FILE_BYTES: Final = 8192
@@ -313,5 +312,5 @@ def _is_disk_full(error: lmdb.Error, path: Path) -> bool:
 
             if path.stat().st_size == resource.getrlimit(resource.RLIMIT_FSIZE)[0]:
                 return True
-        return disk_space(path)[1] < _MIN_FREE_BYTES
+        return disk_space(path)[1] < MIN_FREE_BYTES
     return False

@@ -66,9 +66,9 @@ class LmdbStorage(RecordStorage):
             StorageLocked: this process or another one has the directory open.
             StorageError: a newer version of raftify wrote the log.
             StorageCorrupted: the log is corrupted. Nothing was changed.
-            NotALogDirectory: `log.mdb` is not a log, or there is a log of another backend.
+            NotALogDirectory: `log.mdb` is not a log.
             StorageFull: the disk is full.
-            ConfigError: an argument is invalid.
+            ConfigError: an argument is invalid, or the log is in a `KeyValueStore`.
         """
         return cls._open(DATA_FILE, _open_environment, log_dir, config, logger)
 

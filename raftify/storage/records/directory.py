@@ -14,6 +14,7 @@ A log directory contains:
     log.mdb         the log of LmdbStorage; LMDB adds log.mdb-lock
     log.tail        the last entries of LmdbStorage, see `tail.py`; a clean stop removes it
     log.rocksdb/    the log of RocksDbStorage, instead of log.mdb
+    log.store/      the files of a `KeyValueStore`, instead of log.mdb
     snapshots/      snapshot files, and the files of `restart_files.py`
     ORIGIN          reveals copies of the directory, see `origin.py`
     old-1/          a log that `set_aside_log` has moved, with its snapshots
@@ -99,6 +100,9 @@ SNAPSHOT_DIRECTORY: Final = "snapshots"
 DATA_FILE: Final = "log.mdb"
 TAIL_FILE: Final = "log.tail"
 ROCKSDB_NAME: Final = "log.rocksdb"
+#: Name of the directory that a `KeyValueStore` gets.
+STORE_NAME: Final = "log.store"
+_DATABASES: Final = (DATA_FILE, ROCKSDB_NAME, STORE_NAME)
 #: Suffix of a new store until it is complete.
 NEW_SUFFIX: Final = ".new"
 _SET_ASIDE_PREFIX: Final = "old-"
@@ -107,7 +111,7 @@ _RESTORE_DIRECTORY: Final = "restore.new"
 #: exists can a log in the log directory be the remains of a restore, which may be deleted.
 _MOVING_DIRECTORY: Final = "restore.moving"
 #: The entries that a restore moves into the log directory.
-_RESTORED_NAMES: Final = (ORIGIN_FILE, SNAPSHOT_DIRECTORY, DATA_FILE, ROCKSDB_NAME)
+_RESTORED_NAMES: Final = (ORIGIN_FILE, SNAPSHOT_DIRECTORY, *_DATABASES)
 
 #: Errors of the operating system if another process has the lock. Other errors mean that the file
 #: system does not support locks.
@@ -193,6 +197,20 @@ class LogDirectory:
         )  # fmt: skip
 
 
+def check_database(path: Path, name: str) -> None:
+    """Raise ConfigError if the directory `path` has the log of another backend than `name`.
+
+    This is no StorageError, because callers must not take the log for a missing or damaged one.
+    """
+    if name != DATA_FILE and (path / DATA_FILE).exists():
+        raise ConfigError(f"{path} has a log in LMDB: open it without `backend` or --backend")
+    if name != STORE_NAME and (path / STORE_NAME).exists():
+        raise ConfigError(
+            f"{path} has a log in a KeyValueStore: pass the class of that store as `backend`, or "
+            "to raftify-cli as --backend MODULE:CLASS"
+        )
+
+
 def check_empty(path: Path, name: str) -> None:
     """Check that a new log called `name` can be created in the directory `path`.
 
@@ -200,10 +218,11 @@ def check_empty(path: Path, name: str) -> None:
     interrupted `set_aside_log`, this function completes it.
 
     Raises:
-        NotALogDirectory: the directory has a log of the other backend.
+        ConfigError: the directory has a log of the other backend.
         StorageCorrupted: the directory has snapshots or a tail file, so its log was deleted.
     """
-    for other in (DATA_FILE, ROCKSDB_NAME):
+    check_database(path, name)
+    for other in _DATABASES:
         if other != name and (path / other).exists():
             raise NotALogDirectory(
                 f"{path} already has a log of another storage backend, {other}: open it with that "
@@ -301,7 +320,7 @@ def set_aside_log(path: Path) -> None:
     """
     lock = DirectoryLock(path / LOCK_FILE)
     try:
-        for name in (DATA_FILE, ROCKSDB_NAME):
+        for name in _DATABASES:
             if (path / name).exists():
                 target = _next_subdirectory(path)
                 target.mkdir(DIRECTORY_MODE)
@@ -330,10 +349,11 @@ def take_back_log(path: Path, old: Path) -> None:
     try:
         (path / DATA_FILE).unlink(missing_ok=True)
         shutil.rmtree(path / ROCKSDB_NAME, ignore_errors=True)
+        shutil.rmtree(path / STORE_NAME, ignore_errors=True)
         if (old / SNAPSHOT_DIRECTORY).exists():
             shutil.rmtree(path / SNAPSHOT_DIRECTORY, ignore_errors=True)
             (old / SNAPSHOT_DIRECTORY).rename(path / SNAPSHOT_DIRECTORY)
-        for name in (TAIL_FILE, DATA_FILE, ROCKSDB_NAME):
+        for name in (TAIL_FILE, *_DATABASES):
             if (old / name).exists():
                 (old / name).replace(path / name)
                 sync_directory(path)
@@ -366,7 +386,7 @@ def logs_set_aside(path: Path) -> list[Path]:
     return [
         old
         for _, old in sorted(_subdirectories(path).items())
-        if (old / DATA_FILE).exists() or (old / ROCKSDB_NAME).exists()
+        if any((old / name).exists() for name in _DATABASES)
     ]
 
 

@@ -163,7 +163,7 @@ def _delete_from(env: Environment, txn: Transaction, index: int) -> int:
     """
     [block] = read_blocks(env, txn, index, index + 1, 0)
     with txn.cursor(env.log_db) as cursor:
-        found = cursor.set_key(schema.pack_key(block.first_index))
+        found = cursor.set_range(schema.pack_key(block.first_index))
         while found:
             found = cursor.delete() and bool(cursor.key())
     kept = block.encoded[: index - block.first_index]

@@ -205,7 +205,7 @@ def _check_format(env: Environment, txn: Transaction) -> None:
     if data is None:
         if txn.get(schema.STATE_KEY, db=env.meta_db) is not None:
             raise _missing_record(env, "format")
-        raise NotALogDirectory(f"{env.path} is an LMDB file, but was not written by raftify")
+        raise NotALogDirectory(f"{env.path} is a database, but was not written by raftify")
     version, highest = schema.decode_version(data), MAX_FEATURE_LEVEL
     if version > highest:
         raise StorageError(

@@ -96,10 +96,7 @@ _T = TypeVar("_T")
 #: A compaction, and the transaction of each later write, delete at most this number of compacted
 #: blocks. LMDB reads a page of each block, which takes milliseconds if the page is not in memory.
 #: Appends wait meanwhile.
-_BLOCKS_PER_WRITE: Final = 64
-#: The number of blocks for each transaction of `_free_pages`, which deletes all compacted blocks
-#: because space is short.
-_BLOCKS_FOR_SPACE: Final = 1024
+BLOCKS_PER_WRITE: Final = 64
 #: LMDB reuses a page only after it was free for two transactions.
 _TRANSACTIONS_UNTIL_REUSE: Final = 2
 #: Seconds that a reader waits for `_publish` after a commit. This normally takes microseconds, but
@@ -119,6 +116,9 @@ class RecordStorage(StableStorage):
 
     #: True if plain appends go to the tail file, because a transaction needs two flushes.
     _uses_tail: ClassVar[bool] = False
+    #: The number of blocks for each transaction of `_free_pages`, which deletes all compacted
+    #: blocks because space is short.
+    _blocks_for_space: ClassVar[int] = 1024
 
     def __init__(self, directory: LogDirectory, config: Config, logger: logging.Logger) -> None:
         """Create the storage from an open directory, which `close` closes."""
@@ -361,7 +361,7 @@ class RecordStorage(StableStorage):
                 self._tail.start(self._identity.store_id, view.txn_id)
             if change.state.snapshot is not view.state.snapshot:
                 self._files.check(decode_descriptor(change.state.snapshot))
-            self._commit(change, garbage_blocks=_BLOCKS_PER_WRITE)
+            self._commit(change, garbage_blocks=BLOCKS_PER_WRITE)
             if change.state.snapshot is not view.state.snapshot:
                 self._files.set_latest(decode_descriptor(change.state.snapshot))
 
@@ -406,7 +406,7 @@ class RecordStorage(StableStorage):
             state = plan_compaction(view.state, first_index, self.term)
             self._env.reader_check()
             with self._env.reserved_space():
-                self._commit(LogChange(state), garbage_blocks=_BLOCKS_PER_WRITE)
+                self._commit(LogChange(state), garbage_blocks=BLOCKS_PER_WRITE)
                 if self._env.is_more_than_half_full():
                     self._free_pages(state)
             # If a full disk has prevented the use of a tail file, there may be space now.
@@ -624,7 +624,7 @@ class RecordStorage(StableStorage):
     def _free_pages(self, state: LogState) -> None:
         """Delete all compacted entries, and make their pages available for the next write."""
         while self._has_garbage:
-            self._commit(LogChange(state), garbage_blocks=_BLOCKS_FOR_SPACE)
+            self._commit(LogChange(state), garbage_blocks=self._blocks_for_space)
         for _ in range(_TRANSACTIONS_UNTIL_REUSE):
             self._commit(LogChange(state))
 

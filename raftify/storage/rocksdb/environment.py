@@ -41,8 +41,8 @@ import rocksdict
 
 from raftify.errors import StorageCorrupted, StorageError, StorageFull, StorageLocked
 from raftify.storage.backend import RECOVERY_HINT, StorageSpace, disk_space
+from raftify.storage.key_value.last_synced import LastSynced
 from raftify.storage.records import format as schema
-from raftify.storage.rocksdb.last_synced import LastSynced
 
 _LOG_PREFIX: Final = b"l"
 _META_PREFIX: Final = b"m"

@@ -327,11 +327,6 @@ class SimulatedCursor:
     def prev(self) -> bool:
         return self._go(self._at - 1) if self._at >= 0 else self.last()
 
-    def set_key(self, key: bytes, /) -> bool:
-        if key not in self._table.values:
-            return self._go(-1)
-        return self._go(bisect_left(self._keys, key))
-
     def set_range(self, key: bytes, /) -> bool:
         return self._go(bisect_left(self._keys, key))
 

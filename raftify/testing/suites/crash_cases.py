@@ -59,6 +59,8 @@ class ReopeningCases(Cases):
             lambda s: s.save_peer_store_id(2, ""),
             lambda s: s.save_snapshot(make_snapshot(s, 44, 3)),
             lambda s: s.compact(45),
+            # One write deletes the whole log and appends, which must happen in this order.
+            lambda s: s.write(WriteBatch(make_snapshot(s, 50, 4), make_entries(51, 54, 4))),
         ]
         for step in steps:
             step(storage)

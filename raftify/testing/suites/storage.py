@@ -1,12 +1,9 @@
-"""Conformance tests for implementations of `StableStorage`.
+"""Conformance tests for a `KeyValueStore`, and for implementations of `StableStorage`.
 
-    class TestMyStorage(CrashSafeStorageSuite):
-        def open(self, directory: Path) -> StableStorage:
-            return MyStorage.create(directory)
-
-Run the class with pytest. Use `StorageSuite` for a storage in memory, `DurableStorageSuite` for one
-whose data can be reopened in the same process, and `CrashSafeStorageSuite` for one on disk. See
-docs/state-machines/extending.md.
+Derive a class from a suite, and run it with pytest. A store needs `KeyValueStoreSuite`. A subclass
+of the other suites implements `open`, which returns a `StableStorage`. Use `StorageSuite` for a
+storage in memory, `DurableStorageSuite` for one whose data can be reopened in the same process, and
+`CrashSafeStorageSuite` for one on disk.
 """
 
 from __future__ import annotations
@@ -27,6 +24,7 @@ from raftify.testing.suites.log_cases import (
     ReaderCases,
 )
 from raftify.testing.suites.snapshot_cases import LocalSnapshotCases, ReceivedSnapshotCases
+from raftify.testing.suites.store_cases import StoreCases
 
 
 class StorageSuite(
@@ -50,4 +48,15 @@ class CrashSafeStorageSuite(CrashCases, DurableStorageSuite):
 
     Other processes import the class and call `open`. So the class must be at the top level of its
     module, and `open` must not depend on fixtures or on variables that a test has set.
+    """
+
+
+class KeyValueStoreSuite(StoreCases, CrashSafeStorageSuite):
+    """Tests the `KeyValueStore` in `backend`: its methods, a log in it, and killed processes.
+
+        class TestMyStore(KeyValueStoreSuite):
+            backend = MyStore
+
+    The class must be at the top level of its module, because other processes import it. No test
+    finds a missing sync, because the operating system keeps the data of a killed process.
     """

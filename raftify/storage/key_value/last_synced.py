@@ -1,8 +1,9 @@
 """`LastSynced`, a file that reveals the loss of synced transactions.
 
-RocksDB accepts a write-ahead log that ends early, because a power failure during a write leaves
-such a log. So it also accepts one that was truncated or deleted, and returns to an older state. The
-node would then forget votes and acknowledged entries.
+A database accepts a write-ahead log that ends early, because a power failure during a write leaves
+such a log. So it also accepts one that was truncated or deleted, and returns to an older state. A
+database server can be restored from a backup. The node would then forget votes and acknowledged
+entries.
 
 The file `LAST_SYNCED` has the number of the last synced transaction. For example, it says 8, and
 the database is at transaction 5 when it is opened. Three transactions are lost, and the opening
@@ -52,9 +53,9 @@ class LastSynced:
         lost = int.from_bytes(data, "little") - txn_id
         if lost > 0:
             raise StorageCorrupted(
-                f"{self._path.parent} has lost its last {lost} writes: its write-ahead log (*.log) "
-                f"was truncated, deleted or damaged. {RECOVERY_HINT}. If no other node has the "
-                f"data, delete {self._path} and run `raftify-cli recover`"
+                f"the store in {self._path.parent} has lost its last {lost} writes: its files were "
+                f"damaged or replaced, or its `write` does not sync. {RECOVERY_HINT}. If no other "
+                f"node has the data, delete {self._path} and run `raftify-cli recover`"
             )
 
     def record(self, txn_id: int) -> None:

@@ -1,0 +1,32 @@
+"""The stores of the examples pass the conformance suite."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from examples.kvstore.log_store import SqliteStore
+from examples.rocksdb_store import RocksStore
+from raftify.storage import KeyValueStorage, StableStorage
+from raftify.testing import DurableStorageSuite, KeyValueStoreSuite
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+
+
+class TestSqlite(KeyValueStoreSuite):
+    backend = SqliteStore
+
+
+class TestRocksDb(KeyValueStoreSuite):
+    backend = RocksStore
+
+
+class TestSqliteWithCache(DurableStorageSuite):
+    def open(self, directory: Path) -> StableStorage:
+        return KeyValueStorage.create(SqliteStore, directory)
+
+
+class TestRocksDbWithCache(DurableStorageSuite):
+    def open(self, directory: Path) -> StableStorage:
+        return KeyValueStorage.create(RocksStore, directory)
