@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from typing import Literal
 from weakref import WeakValueDictionary
 
 from raftify.api.node import RaftNode
@@ -30,6 +29,7 @@ from raftify.errors import ConfigError
 from raftify.peers import Address
 from raftify.state_machine import Machine
 from raftify.storage.interface import StableStorage
+from raftify.storage.key_value.interface import Backend
 from raftify.storage.records.directory import set_aside_log
 from raftify.transport.interface import Transport
 from raftify.wire.report import RunningState
@@ -40,7 +40,7 @@ _nodes_by_machine: WeakValueDictionary[int, RaftNode] = WeakValueDictionary()
 
 def open_storage(
     path: Path,
-    backend: Literal["lmdb", "rocksdb"],
+    backend: Backend | None,
     config: Config,
     logger: logging.Logger,
     *,

@@ -92,6 +92,7 @@ from raftify.peers import (
 from raftify.sessions import OPEN_ENTRY, WithHeader, escaped, with_owner
 from raftify.state_machine import AbstractLogEntry, Machine, Machine_co, Result
 from raftify.storage.interface import StableStorage
+from raftify.storage.key_value.interface import Backend
 from raftify.transport.interface import NodeApi, Transport
 from raftify.transport.own_network.call import Network
 from raftify.transport.own_network.transport import NetworkTransport
@@ -248,7 +249,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         address: str,
         cluster: str | Iterable[str],
         data_dir: str | os.PathLike[str],
-        backend: Literal["lmdb", "rocksdb"] = "lmdb",
+        backend: Backend | None = None,
         initial_size: int | None = None,
         name: str | None = None,
         create: bool = True,
@@ -285,7 +286,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 read RAFTIFY_ADDRESS, because it could join the wrong cluster.
             data_dir: directory for the data of this node. It is created if needed. `~` is the
                 home directory.
-            backend: the database in `data_dir`. "rocksdb" needs the extra of that name.
+            backend: a subclass of `KeyValueStore` that keeps the log; by default, LMDB keeps it.
             initial_size: number of nodes that create the cluster. Required if `cluster` has DNS
                 names with several records, because DNS responses can be incomplete.
             name: unique name of the machine. It identifies the machine when its address and its

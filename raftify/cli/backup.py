@@ -53,8 +53,10 @@ from raftify.cli.format import Decoders
 from raftify.cli.options import (
     Commands,
     add_address,
+    add_backend,
     add_command,
     add_connection,
+    backend_option,
     log_index,
     open_node,
     positive_seconds,
@@ -92,6 +94,7 @@ from raftify.storage.history.backup_file import (
     find_header,
     read_backup,
 )
+from raftify.storage.key_value.interface import Backend
 from raftify.transport.interface import NodeApi
 from raftify.wire.records import BackupChunk
 
@@ -151,6 +154,7 @@ def add_backup(commands: Commands) -> None:
         "  2  it is unreadable or compressed"
     )
     verify.add_argument("path", type=Path, metavar="PATH", help="a backup or a data directory")
+    add_backend(verify)
     _add_restore(commands)
 
 
@@ -180,7 +184,7 @@ def _add_restore(commands: Commands) -> None:
         metavar="HOST[:PORT]",
         help="of the node that will use DIR",
     )
-    add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
+    add_backend(restore)
     add(
         "--after-term",
         type=log_index,
@@ -552,7 +556,7 @@ def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     check_backup_argument(arguments.path)
     try:
         if arguments.path.is_dir():
-            _verify_directory(arguments.path, raw=arguments.raw)
+            _verify_directory(arguments.path, backend_option(arguments), raw=arguments.raw)
             return
         with ProgressReport() as progress:
             backup = read_backup(arguments.path, progress.step("verifying"))
@@ -562,9 +566,9 @@ def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     _print_backup(f"{arguments.path} is valid", arguments.path, backup, raw=arguments.raw)
 
 
-def _verify_directory(path: Path, *, raw: bool) -> None:
+def _verify_directory(path: Path, backend: Backend | None, *, raw: bool) -> None:
     """Check the log and the snapshot of a member. Raises StorageCorrupted."""
-    with LogReader.open(path) as log:
+    with LogReader.open(path, backend) as log:
         if error := next(log.verify(), None):
             raise error
     values, text = load_addon().verify(path)
@@ -576,6 +580,7 @@ def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     path = arguments.path
     check_backup_argument(path)
     address = reachable_address("--address", arguments.address)
+    backend = backend_option(arguments)
     with ProgressReport() as progress:
         backup = read_backup(path, progress.step("verifying"))
         progress.step("asking the members")
@@ -585,7 +590,7 @@ def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             backup,
             arguments.data_dir,
             address,
-            open_storage=lambda directory: open_backend(arguments.backend, directory),
+            open_storage=lambda directory: open_backend(backend, directory),
             after_term=after_term,
             on_progress=progress.step("restoring"),
         )
@@ -600,7 +605,7 @@ def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         "predecessor_uids": membership.predecessor_uids,
         "index": backup.header.last_index,
     }
-    advice = load_addon().advice_after_restore(arguments.data_dir) or (
+    advice = load_addon().advice_after_restore(arguments.data_dir, backend) or (
         "If this cluster replaces the old one, start the other machines with empty directories. In "
         "a drill, leave them alone."
     )

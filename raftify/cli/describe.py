@@ -24,10 +24,12 @@ from raftify.cli.format import Decoders, import_callable, import_name, preview
 from raftify.cli.options import (
     Commands,
     add_address,
+    add_backend,
     add_command,
     add_from_addon,
     add_group,
     add_path,
+    backend_option,
     log_index,
     open_client,
     with_names,
@@ -94,6 +96,7 @@ def _add_logs(group: Commands) -> None:
     logs.add_argument(
         "--to", dest="last", type=log_index, metavar="INDEX", help="index of the last entry"
     )
+    add_backend(logs)
     _add_decoder(logs)
     logs.add_argument(
         "--machine",
@@ -113,6 +116,7 @@ def _add_metadata(group: Commands) -> None:
         _metadata,
     )
     add_path(metadata)
+    add_backend(metadata)
     metadata.add_argument(
         "--machine",
         metavar="MODULE:NAME",
@@ -152,11 +156,14 @@ def _logs(arguments: argparse.Namespace, defaults: Decoders) -> None:
     if arguments.archive is not None:
         describe_archive(arguments.archive, selection, raw=arguments.raw, decoders=decoders)
     else:
-        describe_logs(arguments.path, selection, raw=arguments.raw, decoders=decoders)
+        backend = backend_option(arguments)
+        describe_logs(arguments.path, backend, selection, raw=arguments.raw, decoders=decoders)
 
 
 def _metadata(arguments: argparse.Namespace, defaults: Decoders) -> None:
-    describe_metadata(arguments.path, raw=arguments.raw, decoders=_decoders(arguments, defaults))
+    decoders = _decoders(arguments, defaults)
+    backend = backend_option(arguments)
+    describe_metadata(arguments.path, backend, raw=arguments.raw, decoders=decoders)
 
 
 def _node(arguments: argparse.Namespace, defaults: Decoders) -> None:

@@ -1,9 +1,9 @@
 """`raftify-cli describe logs` and `describe metadata`: show the content of a log directory.
 
-The commands read with `LogReader`, so the node may be running. It can then compact entries before
-they are printed, and `describe logs` continues with the first entry that remains. Each entry is
-printed when it is read, so a log can be larger than the memory. `describe logs --archive` shows the
-compacted entries in an archive in the same form.
+The commands read with `LogReader`, so a node with LMDB may be running. It can then compact entries
+before they are printed, and `describe logs` continues with the first entry that remains. Each entry
+is printed when it is read, so a log can be larger than the memory. `describe logs --archive` shows
+the compacted entries in an archive in the same form.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from raftify.health.report import FormatResult
 from raftify.monitoring.addon import load_addon
 from raftify.storage.history.log_archive import ArchiveReader
 from raftify.storage.history.log_reader import LogReader
+from raftify.storage.key_value.interface import Backend
 from raftify.wire.records import SnapshotDescriptor
 from raftify.wire.report import describe_membership
 
@@ -85,7 +86,9 @@ class Selection:
         return low, high
 
 
-def describe_logs(path: Path, selection: Selection, *, raw: bool, decoders: Decoders) -> None:
+def describe_logs(
+    path: Path, backend: Backend | None, selection: Selection, *, raw: bool, decoders: Decoders
+) -> None:
     """Print entries of the log at `path`. Entries outside the selection are not read.
 
     Raises:
@@ -93,7 +96,7 @@ def describe_logs(path: Path, selection: Selection, *, raw: bool, decoders: Deco
         StorageError: there is no log at `path`, or it is corrupted. The entries before the
             corrupted one have been printed.
     """
-    with LogReader.open(path) as reader:
+    with LogReader.open(path, backend) as reader:
         _warn_unregistered_reader(reader)
         low, high = selection.bounds(reader.first_index, reader.last_index)
         entries = _read_entries(reader, low, high)
@@ -211,13 +214,15 @@ def _truncate(text: str, width: int) -> str:
 # -- describe metadata -------------------------------------------------------------------------
 
 
-def describe_metadata(path: Path, *, raw: bool, decoders: Decoders) -> None:
+def describe_metadata(
+    path: Path, backend: Backend | None, *, raw: bool, decoders: Decoders
+) -> None:
     """Print the identity, hard state, snapshot, membership and file sizes of a log directory.
 
     Raises:
         StorageError: there is no log at `path`, or it is corrupted.
     """
-    with LogReader.open(path) as reader:
+    with LogReader.open(path, backend) as reader:
         _warn_unregistered_reader(reader)
         metadata = read_metadata(reader)
         state = _decode_snapshot(reader, decoders)

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from raftify.cli.format import Decoders
+from raftify.cli.format import Decoders, import_name
 from raftify.cli.url_network import UrlNetwork
 from raftify.client import RaftServiceClient, create_client
 from raftify.config import Config, TlsConfig
@@ -29,6 +29,7 @@ from raftify.errors import ConfChangeRejected, ConfigError
 from raftify.errors.text import short_line
 from raftify.monitoring.addon import load_addon, missing_addon
 from raftify.peers import Membership, label_of, split_addresses, with_port
+from raftify.storage.key_value.interface import Backend
 from raftify.transport import connect
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.transport.own_network.call import Network
@@ -137,6 +138,8 @@ def add_address(
         "file $RAFTIFY_PROFILE or ~/.config/raftify/profile.toml)",
     )
     parser.set_defaults(single_address=single, or_path=or_path)  # for ProfileParser
+    if or_path:
+        add_backend(parser)
     add_connection(parser, timeout=timeout)
 
 
@@ -295,8 +298,22 @@ def add_path(parser: argparse._ActionsContainer, *, nargs: str | None = None) ->
         type=Path,
         nargs=nargs,
         metavar="PATH",
-        help="log directory of a node, which may be running",
+        help="log directory of a node, which may be running unless you pass --backend",
     )
+
+
+def add_backend(parser: argparse.ArgumentParser) -> None:
+    """Add `--backend`, for a command that opens a data directory; see `backend_option`."""
+    parser.add_argument(
+        "--backend",
+        metavar="MODULE:CLASS",
+        help="the KeyValueStore that keeps the log in the data directory (default: LMDB)",
+    )
+
+
+def backend_option(arguments: argparse.Namespace) -> Backend | None:
+    """Import the class of `--backend`; return None without the option. Raises ConfigError."""
+    return None if arguments.backend is None else import_name(arguments.backend)
 
 
 def log_index(text: str) -> int:

@@ -37,7 +37,7 @@ from pathlib import Path
 from typing import Final
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_command, add_connection
+from raftify.cli.options import Commands, add_backend, add_command, add_connection, backend_option
 from raftify.cli.output import (
     confirm,
     key_value_table,
@@ -52,9 +52,9 @@ from raftify.cluster.open_store import open_backend
 from raftify.errors import NotALogDirectory, Rejected, StorageError
 from raftify.peers import Membership, reachable_address, with_port
 from raftify.storage import LogReader, StoreIdentity
+from raftify.storage.key_value.interface import Backend
 from raftify.storage.records.directory import (
     LOCK_FILE,
-    ROCKSDB_NAME,
     SNAPSHOT_DIRECTORY,
     DirectoryLock,
     has_log_set_aside,
@@ -105,27 +105,33 @@ def add_recover(commands: Commands) -> None:
         action="store_true",
         help="do not ask the members, and accept a state that has diverged or is damaged",
     )
+    add_backend(recover)
     add_connection(recover, timeout=5)
     recover.add_argument(
         "--last-entry",
         action="store_true",
         help="only print the term and index of the last entry and the voters, with --json for "
-        "`survivor` and `check-restore`; 0 0 if there is no data. The node may be running",
+        "`survivor` and `check-restore`; 0 0 if there is no data. The node may be running, "
+        "unless you pass --backend",
     )
 
 
 def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    backend = backend_option(arguments)
     if arguments.last_entry:
-        log = LogSummary.of(arguments.path)
+        log = LogSummary.of(arguments.path, backend)
         voters = sorted({voter.address for each in log.voters for voter in each})
         print_result(asdict(log), " ".join([f"{log.term} {log.index}", *voters]), raw=arguments.raw)
         return
     address = reachable_address("--address", arguments.address) if arguments.address else ""
     path: Path = arguments.path
-    if old := _log_to_take_back(path):
-        _ask_about_log_set_aside(arguments, old)
+    if old := _log_to_take_back(path, backend):
+        _ask_about_log_set_aside(arguments, old, backend)
+        # `take_back_log` deletes the current log, so that log must still be empty.
+        if _log_to_take_back(path, backend) != old:
+            raise Rejected(f"a node has just written to {path}: repeat the command")
         take_back_log(path, old)
-    storage = open_backend("rocksdb" if (path / ROCKSDB_NAME).is_dir() else "lmdb", path)
+    storage = open_backend(backend, path)
     try:
         before = _describe_storage(storage)
         index = storage.last_index()
@@ -153,7 +159,7 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     )
 
 
-def _log_to_take_back(path: Path) -> Path | None:
+def _log_to_take_back(path: Path, backend: Backend | None) -> Path | None:
     """Return the subdirectory with the log to continue, or None if that log is in `path`.
 
     `Raft.open` moves the log of a copied directory to a subdirectory, and creates an empty log. If
@@ -162,9 +168,10 @@ def _log_to_take_back(path: Path) -> Path | None:
     Raises:
         NotALogDirectory: the directory has no log with entries.
         StorageError: the current log cannot be read.
+        ConfigError: the current log has another backend.
     """
     try:
-        with LogReader.open(path) as log:
+        with LogReader.open(path, backend) as log:
             is_empty = log.last_index == 0
     except NotALogDirectory:
         # A crash during `take_back_log` can leave the directory without a log.
@@ -173,23 +180,23 @@ def _log_to_take_back(path: Path) -> Path | None:
         is_empty = True
     if not is_empty:
         return None
-    if (old := last_log_set_aside(path)) is None:
+    if (old := last_log_set_aside(path, backend)) is None:
         raise NotALogDirectory(f"{path} has no entries: its node never was in a cluster")
     return old
 
 
-def _ask_about_log_set_aside(arguments: argparse.Namespace, old: Path) -> None:
+def _ask_about_log_set_aside(
+    arguments: argparse.Namespace, old: Path, backend: Backend | None
+) -> None:
     """Show the log in the subdirectory `old` without moving it, and ask for confirmation."""
     # `take_back_log` deletes the current log, so no node may add entries to it in the meantime.
     lock = DirectoryLock(arguments.path / LOCK_FILE)
     try:
-        if _log_to_take_back(arguments.path) != old:
-            raise Rejected(f"a node has just written to {arguments.path}: repeat the command")
         if not arguments.force and (old / SNAPSHOT_DIRECTORY / DIVERGED_FILE).exists():
             raise diverged_error(old / SNAPSHOT_DIRECTORY)
         if not arguments.raw:
             try:
-                with LogReader.open(old) as reader:
+                with LogReader.open(old, backend) as reader:
                     log = _describe_reader(reader)
                     last_entry = last_term_of(reader), reader.last_index
                     membership = reader.membership

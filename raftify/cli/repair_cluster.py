@@ -48,6 +48,7 @@ from raftify.cli.options import (
     Commands,
     add_address,
     add_command,
+    backend_option,
     open_poller,
 )
 from raftify.cli.output import ProgressReport, print_result, print_warning
@@ -277,7 +278,8 @@ def prepare_restore(arguments: argparse.Namespace, backup: VerifiedBackup) -> in
             "To discard all writes after the backup, stop all nodes first. For a drill at an "
             "address that the cluster does not use, add --force"
         )
-    terms = [*(report.term for report in answers.reports), *terms_set_aside(arguments.data_dir)]
+    terms = [report.term for report in answers.reports]
+    terms += terms_set_aside(arguments.data_dir, backend_option(arguments))
     # An earlier term needs no step, which would only put the new term ahead of the clock. A term
     # above the limit comes from an attack.
     microseconds = int(now * 1e6)

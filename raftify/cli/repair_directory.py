@@ -40,9 +40,11 @@ from raftify.errors import ConfigError, NotALogDirectory, Rejected, StorageError
 from raftify.peers import Membership
 from raftify.storage import LogReader
 from raftify.storage.backend import LOG_NAMES, os_errors, sync_directory
+from raftify.storage.key_value.interface import Backend
 from raftify.storage.records.directory import (
     LOCK_FILE,
     SNAPSHOT_DIRECTORY,
+    STORE_NAME,
     DirectoryLock,
     is_possibly_locked,
     logs_set_aside,
@@ -69,7 +71,7 @@ def voter_sets(membership: Membership) -> list[list[LoggedMember]]:
     return [_members(membership, ids) for ids in (conf.voters, conf.voters_outgoing) if ids]
 
 
-def last_log_set_aside(path: Path) -> Path | None:
+def last_log_set_aside(path: Path, backend: Backend | None) -> Path | None:
     """Return the newest subdirectory `old-N` whose log is not empty, or None.
 
     A node sets its log aside after each copy of the directory, also if that log is empty. An empty
@@ -78,7 +80,7 @@ def last_log_set_aside(path: Path) -> Path | None:
     for old in reversed(logs_set_aside(path)):
         # A log that cannot be opened counts as not empty. After a crash in `take_back_log`, some of
         # its files are already moved, and `recover` must continue with this log.
-        with suppress(StorageError), LogReader.open(old) as log:
+        with suppress(StorageError, ConfigError), LogReader.open(old, backend) as log:
             if not log.last_index:
                 continue
         return old
@@ -120,12 +122,15 @@ class LogSummary:
     random_uid: str = ""
 
     @classmethod
-    def of(cls, path: Path) -> LogSummary:
-        """Return the summary of the log that `recover` would continue. The node may be running."""
+    def of(cls, path: Path, backend: Backend | None = None) -> LogSummary:
+        """Return the summary of the log that `recover` would continue.
+
+        With LMDB, the node may be running.
+        """
         if _is_empty(path):
             return cls()
-        for directory in filter(None, (path, last_log_set_aside(path))):
-            with LogReader.open(directory) as log:
+        for directory in filter(None, (path, last_log_set_aside(path, backend))):
+            with LogReader.open(directory, backend) as log:
                 if (index := log.last_index) and log.identity:
                     return cls(
                         term=last_term_of(log),
@@ -133,7 +138,8 @@ class LogSummary:
                         node_term=log.hard_state.term,
                         node_id=log.identity.node_id,
                         cluster_uid=log.membership.cluster_uid,
-                        is_running=_is_locked(path),
+                        # With `backend`, the lock is that of `log`.
+                        is_running=(backend is None or directory != path) and _is_locked(path),
                         voters=voter_sets(log.membership),
                         learners=_members(log.membership, log.membership.conf_state.learners),
                         has_diverged=(directory / SNAPSHOT_DIRECTORY / DIVERGED_FILE).exists(),
@@ -180,14 +186,15 @@ class LogSummary:
         )
 
 
-def terms_set_aside(path: Path) -> list[int]:
+def terms_set_aside(path: Path, backend: Backend | None) -> list[int]:
     """Return the terms of the readable logs that `set-aside` has moved away from `path`."""
     path = path.absolute()
     terms = []
     for old in path.parent.glob(f"{glob.escape(path.name)}.old-*"):
         # A corrupted log is a usual reason for a restore, and must not prevent it.
-        with suppress(StorageError, OSError):
-            terms.append(LogSummary.of(old).node_term)
+        with suppress(StorageError, ConfigError, OSError):
+            old_backend = backend if (old / STORE_NAME).exists() else None
+            terms.append(LogSummary.of(old, old_backend).node_term)
     return terms
 
 

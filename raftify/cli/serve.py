@@ -36,9 +36,11 @@ from raftify.api.raft import Raft
 from raftify.cli.format import Decoders, import_callable
 from raftify.cli.options import (
     Commands,
+    add_backend,
     add_command,
     add_secret_file,
     address_list,
+    backend_option,
     secret_option,
     with_names,
 )
@@ -68,6 +70,7 @@ from raftify.monitoring.addon import load_addon, missing_addon
 from raftify.peers import DEFAULT_PORT, with_port
 from raftify.state_machine import AbstractStateMachine
 from raftify.storage.backend import LOG_NAMES
+from raftify.storage.key_value.interface import Backend
 
 _EPILOG = """\
 exit codes:
@@ -108,7 +111,7 @@ def add_serve(commands: Commands) -> None:
     add_secret_file(serve)
     add("--insecure", action="store_true", help="run without a secret, also outside loopback")
     add("--certs", type=Path, metavar="DIR", help="use TLS, with a directory from `certs issue`")
-    add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
+    add_backend(serve)
     add("--initial-size", type=int, metavar="N", help="number of nodes that create the cluster")
     add("--name", help="of this machine (default: the name in its certificate, or the address)")
     add("--no-create", action="store_true", help="only join; never create a cluster")
@@ -167,11 +170,12 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     startup = Startup([name for name in (arguments.state, arguments.setup) if name])
     # The user's module may configure logging, so it is imported before `set_up_logs`.
     state = import_callable(arguments.state)
+    backend = backend_option(arguments)
     setup = set_up_logs(arguments.setup, level, as_json=as_json)
     queue_logs()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            runner.run(_until_signal(_run_node(state, setup, startup, config, arguments)))
+            runner.run(_until_signal(_run_node(state, setup, startup, config, backend, arguments)))
         except (SystemExit, KeyboardInterrupt) as error:
             # asyncio passes these on from any task. They are no request: a signal raises neither.
             place = f" at {place}" if (place := place_of(error)) else ""
@@ -241,7 +245,12 @@ async def _until_signal(work: Awaitable[None]) -> None:
 
 
 async def _run_node(
-    state: Any, setup: Any, startup: Startup, config: Config, arguments: argparse.Namespace
+    state: Any,
+    setup: Any,
+    startup: Startup,
+    config: Config,
+    backend: Backend | None,
+    arguments: argparse.Namespace,
 ) -> None:
     """Run a node of the class `state` until it stops."""
     # Other commands start faster without these modules.
@@ -255,7 +264,7 @@ async def _run_node(
         # In a string, a single address can be a DNS name for all nodes.
         cluster=",".join(arguments.cluster),
         data_dir=arguments.data_dir,
-        backend=arguments.backend,
+        backend=backend,
         initial_size=arguments.initial_size,
         name=arguments.name,
         create=not arguments.no_create,

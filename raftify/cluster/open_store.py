@@ -18,7 +18,7 @@ identifies this directory to the cluster. It also gets a first log if a node of 
 creates a cluster alone, with or without a snapshot. A node of `Raft.open` gets its first log only
 when it runs.
 
-Smaller functions open LMDB or RocksDB by name, and derive the `ClusterSettings` for
+Smaller functions open the storage of a backend, and derive the `ClusterSettings` for
 `Raft.bootstrap`.
 
 Invariants:
@@ -55,6 +55,8 @@ from raftify.errors import (
 from raftify.node.snapshots import open_archive
 from raftify.peers import Address, Membership, Peer, label_of
 from raftify.storage.interface import StableStorage, StoreIdentity
+from raftify.storage.key_value.interface import Backend
+from raftify.storage.key_value.storage import KeyValueStorage
 from raftify.storage.lmdb.storage import LmdbStorage
 from raftify.storage.records.directory import has_log_set_aside
 from raftify.storage.records.store import RecordStorage
@@ -201,19 +203,15 @@ def _warn_of_unused_peers(membership: Membership, config: Config, logger: loggin
         )  # fmt: skip
 
 
-def open_backend(name: str, path: Path, config: Config | None = None) -> RecordStorage:
-    """Open the log in `path` with "lmdb" or "rocksdb". Raises ConfigError and StorageError."""
-    if name == "lmdb":
+def open_backend(
+    backend: Backend | None, path: Path, config: Config | None = None
+) -> RecordStorage:
+    """Open the log in `path`, in LMDB if `backend` is None. Raises ConfigError and StorageError."""
+    if backend is None:
         return LmdbStorage.create(path, config)
-    if name != "rocksdb":
-        raise ConfigError(f"backend must be 'lmdb' or 'rocksdb', not {name!r:.60}")
     if config is not None and config.lmdb_map_size != Config.lmdb_map_size:
-        raise ConfigError("lmdb_map_size has no effect with RocksDB, which can use the whole disk")
-    try:
-        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional extra
-    except ImportError as error:
-        raise ConfigError(str(error)) from error
-    return RocksDbStorage.create(path, config)
+        raise ConfigError("lmdb_map_size has no effect with `backend`: remove the setting")
+    return KeyValueStorage.create(backend, path, config)
 
 
 def open_data_directory(

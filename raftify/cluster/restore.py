@@ -46,6 +46,8 @@ from raftify.peers import Address, Membership, Peer
 from raftify.storage.history.backup_file import BackupHeader, VerifiedBackup, read_backup
 from raftify.storage.history.log_reader import LogReader
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
+from raftify.storage.key_value.interface import Backend
+from raftify.storage.key_value.storage import KeyValueStorage
 from raftify.storage.log_state import (
     BOOTSTRAP_TERM,
     MAX_RECOVERED_TERM,
@@ -162,7 +164,8 @@ def restore_snapshot(
     file = _find_snapshot(Path(path))
     own = Peer(node_id, address, identity.store_id)
     first = first_membership(identity.cluster_id, [own])
-    checksum = _check_source(file)
+    backend = storage.backend if isinstance(storage, KeyValueStorage) else None
+    checksum = _check_source(file, backend)
     descriptor = _copy_snapshot(storage, file, first)
     if checksum is None:
         logger.warning(
@@ -219,7 +222,7 @@ def _find_snapshot(path: Path) -> Path:
     )
 
 
-def _check_source(file: Path) -> int | None:
+def _check_source(file: Path, backend: Backend | None) -> int | None:
     """Return the crc32 that `file` must have, or None if it is unknown.
 
     Raises:
@@ -236,10 +239,10 @@ def _check_source(file: Path) -> int | None:
     if file.suffix != FINISHED_SUFFIX or file.parent.name != SNAPSHOT_DIRECTORY:
         return checksum_in_name(file.name)
     try:
-        with LogReader.open(file.parent.parent) as log:
+        with LogReader.open(file.parent.parent, backend) as log:
             latest = decode_descriptor(log.snapshot)
-    except StorageError:
-        return None  # a lost log is the usual reason for this recovery
+    except (StorageError, ConfigError):
+        return None  # the log is lost, which is the usual reason for this, or has another backend
     if file.name != name_of(latest.file_id):
         raise ConfigError(
             f"bootstrap_from_snapshot: the log beside {file} does not name it, so its node may "

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftify.concurrency.subprocesses import Startup
 from raftify.errors import ConfigError
 from raftify.storage import LogReader
+from raftify.storage.key_value.interface import Backend
 from raftify.version import VERSION
 from raftify.wire.problem import Problem
 from raftify.wire.report import NodeReport
@@ -87,7 +88,7 @@ class Addon:
             return {}, f"The log in {directory} is valid. The data of the add-on was not checked"
         return {}, ""
 
-    def advice_after_restore(self, directory: Path) -> str:
+    def advice_after_restore(self, directory: Path, backend: Backend | None) -> str:
         """Return the next steps for a restored directory, or "" for the usual ones."""
         return ""
 

@@ -172,7 +172,7 @@ FUNCTIONS: Final[Table] = {
         "logger": "logger",
     },
     "LmdbStorage.create": {"log_dir": "directory", "config": "config", "logger": "logger"},
-    "LogReader.open": {"path": "directory"},
+    "LogReader.open": {"path": "directory", "backend": "backend"},
     "RocksDbStorage.create": {"log_dir": "directory", "config": "config", "logger": "logger"},
 }
 #: The result of `LogReader.open`.

@@ -8,6 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Protocol
 
+from examples.kvstore.log_store import SqliteStore
 from raftify.config import Config
 from raftify.core.confchange_codec import encode_conf_change_v2
 from raftify.core.types import (
@@ -19,13 +20,15 @@ from raftify.core.types import (
     HardState,
 )
 from raftify.peers import Membership, Peer, Peers
-from raftify.storage import LmdbStorage
+from raftify.storage import KeyValueStorage, LmdbStorage
 from raftify.storage.history.backup_file import BackupHeader, encode_backup_entries
 from raftify.storage.interface import StoreIdentity, WriteBatch
 from raftify.storage.records.store import RecordStorage
 from raftify.wire.records import ReserveId, SnapshotDescriptor, encode_command, encode_peers
 
 ADDRESS = "127.0.0.1:60061"
+#: The option for a log that `create_in_sqlite` has written.
+SQLITE = "--backend=examples.kvstore.log_store:SqliteStore"
 CONFIG = Config(lmdb_map_size=1 << 30)
 
 
@@ -33,6 +36,10 @@ class OpenStorage(Protocol):
     """The `create` method of a storage class. It opens the store in a directory or creates one."""
 
     def __call__(self, log_dir: Path, config: Config, /) -> RecordStorage: ...
+
+
+def create_in_sqlite(log_dir: Path, config: Config | None = None, /) -> RecordStorage:
+    return KeyValueStorage.create(SqliteStore, log_dir, config)
 
 
 def open_storage(path: Path, create: OpenStorage = LmdbStorage.create) -> RecordStorage:

@@ -19,6 +19,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
+from examples.kvstore.log_store import SqliteStore
 from raftify.cli.backup import _delete_old
 from raftify.cli.main import main
 from raftify.cli.output import ProgressReport
@@ -37,9 +38,10 @@ from raftify.peers import MAX_FEATURE_LEVEL
 from raftify.storage.history.backup_file import (
     read_backup,
 )
+from raftify.storage.key_value.interface import Backend
 from raftify.transport.interface import BackupWriter
 from raftify.wire.records import BackupChunk
-from tests.cli.log_directories import sample
+from tests.cli.log_directories import SQLITE, sample
 from tests.support.storage.lmdb_layout import flip_at
 
 Capture = pytest.CaptureFixture[str]
@@ -358,7 +360,7 @@ def test_a_later_restore_has_a_higher_term(file: Path, clock: float) -> None:
 def test_a_restore_exceeds_a_replaced_term_that_is_ahead_of_the_clock(file: Path) -> None:
     directory = file.parent / "data[1]"
     assert restore(file, directory) == 0
-    with closing(open_backend("lmdb", directory)) as storage:
+    with closing(open_backend(None, directory)) as storage:
         storage.recover(now=1.8e9 + 60)
     recovered = LogSummary.of(directory).node_term
     assert main(["set-aside", str(directory)]) == 0
@@ -387,8 +389,9 @@ def test_invalid_arguments(tmp_path: Path, file: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
-def test_a_restore_that_is_interrupted_at_any_step(file: Path, backend: str) -> None:
+@pytest.mark.parametrize("backend", [None, SqliteStore])
+def test_a_restore_that_is_interrupted_at_any_step(file: Path, backend: Backend | None) -> None:
+    options = [SQLITE] if backend else []
     remaining = 0
 
     def failing(function: Callable[..., object]) -> Callable[..., object]:
@@ -404,11 +407,11 @@ def test_a_restore_that_is_interrupted_at_any_step(file: Path, backend: str) -> 
     for step in itertools.count():
         directory, remaining = file.parent / str(step), step
         with patch.multiple(os, **calls):
-            code = restore(file, directory, f"--backend={backend}")
+            code = restore(file, directory, *options)
         if code:
             with pytest.raises(NotALogDirectory, match="did not finish"):
                 open_backend(backend, directory)
-            assert restore(file, directory, f"--backend={backend}") == 0
+            assert restore(file, directory, *options) == 0
         assert restore(file, directory) == 2
         storage = open_backend(backend, directory)
         with storage.open_snapshot(storage.latest_snapshot()) as state:

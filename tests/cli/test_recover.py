@@ -16,6 +16,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from examples.kvstore.log_store import SqliteStore
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from raftify.cli.repair_directory import LogSummary
 from raftify.core.types import Entry, EntryType, HardState, Snapshot
@@ -25,11 +26,12 @@ from raftify.storage import LogReader, StoreIdentity
 from raftify.storage.interface import WriteBatch
 from raftify.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.storage.records.directory import has_log_set_aside, set_aside_log, take_back_log
-from raftify.storage.rocksdb import RocksDbStorage
 from raftify.wire.records import SnapshotDescriptor
 from tests.cli.log_directories import (
     ADDRESSES,
+    SQLITE,
     OpenStorage,
+    create_in_sqlite,
     create_sample_log,
     create_store,
     create_survivor,
@@ -54,6 +56,10 @@ def _the_clock_is_not_set() -> Iterator[None]:
         yield
 
 
+def options(create: tuple[OpenStorage, ...]) -> list[str]:
+    return [SQLITE] if create else []
+
+
 def recover_json(capture: Capture, path: Path, *arguments: str) -> dict[str, Any]:
     assert main(["recover", str(path), "--yes", "--json", *arguments]) == EXIT_OK
     out, err = capture.readouterr()
@@ -62,15 +68,15 @@ def recover_json(capture: Capture, path: Path, *arguments: str) -> dict[str, Any
     return result
 
 
-@pytest.mark.parametrize("create", [(), (RocksDbStorage.create,)], ids=["lmdb", "rocksdb"])
+@pytest.mark.parametrize("create", [(), (create_in_sqlite,)], ids=["lmdb", "sqlite"])
 def test_the_node_is_the_only_member_and_keeps_all_entries(
     tmp_path: Path, capsys: Capture, create: tuple[OpenStorage, ...]
 ) -> None:
     create_survivor(tmp_path, *create)
-    result = recover_json(capsys, tmp_path)
+    result = recover_json(capsys, tmp_path, *options(create))
     assert result["lost_members"] == {"2": ADDRESSES[2], "3": ADDRESSES[3]}
     assert (result["term"], result["index"], result["committed"]) == (3, 7, 7)
-    with LogReader.open(tmp_path) as log:
+    with LogReader.open(tmp_path, SqliteStore if create else None) as log:
         assert [*log.entries()] == sample_entries()
         assert [*log.verify()] == []
         assert log.hard_state == HardState(term=3 + RECOVERY_TERM_STEP, vote=0, commit=7)
@@ -165,7 +171,7 @@ def test_a_copied_directory_becomes_usable(tmp_path: Path, capsys: Capture) -> N
         assert log.membership.peers[1].store_id == log.identity.store_id
 
 
-@pytest.mark.parametrize("create", [(), (RocksDbStorage.create,)], ids=["lmdb", "rocksdb"])
+@pytest.mark.parametrize("create", [(), (create_in_sqlite,)], ids=["lmdb", "sqlite"])
 def test_a_log_that_was_set_aside_is_continued(
     tmp_path: Path, capsys: Capture, create: tuple[OpenStorage, ...]
 ) -> None:
@@ -173,7 +179,7 @@ def test_a_log_that_was_set_aside_is_continued(
     create_survivor(tmp_path, *create)
     set_aside_log(tmp_path)
     open_storage(tmp_path, *create).close()
-    assert recover_json(capsys, tmp_path)["index"] == 7
+    assert recover_json(capsys, tmp_path, *options(create))["index"] == 7
     assert not has_log_set_aside(tmp_path)
     storage = open_storage(tmp_path, *create)
     assert not storage.was_copied()
@@ -182,7 +188,7 @@ def test_a_log_that_was_set_aside_is_continued(
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
-@pytest.mark.parametrize("create", [(), (RocksDbStorage.create,)], ids=["lmdb", "rocksdb"])
+@pytest.mark.parametrize("create", [(), (create_in_sqlite,)], ids=["lmdb", "sqlite"])
 def test_a_log_is_moved_back_only_after_the_confirmation(
     tmp_path: Path,
     capsys: Capture,
@@ -197,12 +203,12 @@ def test_a_log_is_moved_back_only_after_the_confirmation(
         with patch.object(Path, "replace", side_effect=OSError), suppress(StorageError):
             take_back_log(tmp_path, tmp_path / "old-1")
     monkeypatch.setattr("sys.stdin", io.StringIO("no\nyes\n"))
-    assert main(["recover", str(tmp_path)]) == EXIT_FAILED
+    assert main(["recover", str(tmp_path), *options(create)]) == EXIT_FAILED
     out, err = capsys.readouterr()
     assert "the data was not changed" in err
     assert has_log_set_aside(tmp_path)
     assert "2 at 127.0.0.1:7172, 3 at 127.0.0.1:7173" in " ".join(out.split())
-    assert main(["recover", str(tmp_path)]) == EXIT_OK
+    assert main(["recover", str(tmp_path), *options(create)]) == EXIT_OK
     assert not has_log_set_aside(tmp_path)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from examples.kvstore.log_store import SqliteStore
 from raftify import Config, LmdbStorage, Peers, Raft, RaftConfig
 from raftify.concurrency.tasks import InterruptedBlock
 from raftify.errors import (
@@ -46,7 +47,7 @@ VALID: dict[str, Any] = {"address": "127.0.0.1:7171", "cluster": ["127.0.0.1:717
         ({"config": {}}, "config must be a Config"),
         ({"config": Config(initial_peers=Peers({1: "a:1"}))}, "initial_peers has no effect"),
         ({"config": Config(log_dir="elsewhere")}, "log_dir has no effect"),
-        ({"config": Config(lmdb_map_size=1 << 30), "backend": "rocksdb"}, "size has no effect"),
+        ({"config": Config(lmdb_map_size=1 << 30), "backend": SqliteStore}, "size has no effect"),
     ],
 )
 async def test_invalid_arguments(wrong: dict[str, Any], message: str, tmp_path: Path) -> None:

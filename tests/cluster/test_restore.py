@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from examples.kvstore.log_store import SqliteStore
 from examples.sqlite_counters import Increment, SqliteCounters
 from raftify import Config, Raft, TlsConfig
 from raftify.callers import REQUEST, SESSION_PREFIX
@@ -19,9 +20,11 @@ from raftify.errors import ConfigError, DeadlineExceeded, PeerRejected, SessionE
 from raftify.peers import Peer
 from raftify.sessions import OPEN_ENTRY, WithHeader
 from raftify.storage import LogReader
+from raftify.storage.key_value.interface import Backend
 from raftify.transport.connection.authority import Authority
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.wire.records import BackupChunk, encode_peers
+from tests.cli.log_directories import SQLITE
 from tests.support.backups import read_all
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
@@ -40,7 +43,7 @@ class Machines:
         self.addresses = [free_address() for _ in range(3)]
 
     async def start(
-        self, name: str, address: str, backend: Any = "lmdb", **settings: Any
+        self, name: str, address: str, backend: Backend | None = None, **settings: Any
     ) -> Raft[SqliteCounters]:
         opening = Raft.open(
             SqliteCounters(self.path / f"{name}.sqlite"),
@@ -82,8 +85,11 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.parametrize(("old", "new"), [("lmdb", "rocksdb"), ("rocksdb", "lmdb")])
-async def test_a_restore_with_the_other_backend(machines: Machines, old: str, new: str) -> None:
+@pytest.mark.parametrize(("old", "new"), [(None, SqliteStore), (SqliteStore, None)])
+async def test_a_restore_with_the_other_backend(
+    machines: Machines, old: Backend | None, new: Backend | None
+) -> None:
+    options = [SQLITE] if new else []
     first, second, _ = await machines.start_all("old", backend=old)
     await second.propose(INCREMENT)
     await second.make_snapshot()
@@ -91,7 +97,7 @@ async def test_a_restore_with_the_other_backend(machines: Machines, old: str, ne
     saved = await machines.run("backup", machines.addresses[1], machines.file)
     await first.propose(INCREMENT)
     await machines.stack.aclose()
-    restored = await machines.restore("new0", machines.addresses[0], f"--backend={new}")
+    restored = await machines.restore("new0", machines.addresses[0], *options)
     assert restored["predecessor_uids"] == [saved["cluster_uid"]] != [restored["cluster_uid"]]
     first, *others = await machines.start_all("new", backend=new)
     await until(lambda: all(len(n.metrics().membership.conf_state.voters) == 3 for n in others))

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from examples.kvstore.log_store import SqliteStore
 from raftify import Config
 from raftify.cli.main import main
 from raftify.cluster.open_store import open_backend
@@ -17,6 +18,7 @@ from raftify.node.snapshots import open_archive
 from raftify.storage import LogReader
 from raftify.storage.backend import LocalDirectory
 from raftify.storage.history.log_archive import ArchiveReader
+from raftify.storage.key_value.interface import Backend
 from raftify.storage.records.directory import set_aside_log, take_back_log
 from tests.storage.making import fill, make_entries
 
@@ -37,9 +39,9 @@ def check_link_is_refused(path: Path, other: Path, uses: list[Callable[[], objec
     target.rename(path)
 
 
-@pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
+@pytest.mark.parametrize("backend", [None, SqliteStore])
 def test_no_file_is_opened_through_a_link(
-    tmp_path: Path, backend: str, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, backend: Backend | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data, archive, other = (tmp_path / name for name in ("data", "archive", "other"))
     for path in (data, archive, other):  # these can be links
@@ -66,7 +68,7 @@ def test_no_file_is_opened_through_a_link(
     for_archive: list[Callable[[], object]] = [lambda: ArchiveReader(archive), create]
     for_log: list[Callable[[], object]] = [
         create,
-        lambda: LogReader.open(data),
+        lambda: LogReader.open(data, backend),
         lambda: set_aside_log(data),
         lambda: take_back_log(data, data / "old-1"),
         lambda: run("recover", str(data), "--yes"),

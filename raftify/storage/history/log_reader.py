@@ -43,8 +43,11 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import user_path
 from raftify.peers import Membership
-from raftify.storage.backend import LOG_NAMES, Environment, LocalDirectory, Transaction
+from raftify.storage.backend import LOG_NAMES, Environment, LocalDirectory, Transaction, os_errors
 from raftify.storage.interface import StoreIdentity
+from raftify.storage.key_value.checked import check_backend
+from raftify.storage.key_value.interface import Backend
+from raftify.storage.key_value.storage import KeyValueView
 from raftify.storage.lmdb.storage import LmdbView
 from raftify.storage.log_state import LogState, decode_descriptor
 from raftify.storage.records import entry_blocks
@@ -53,7 +56,9 @@ from raftify.storage.records.directory import (
     DATA_FILE,
     ROCKSDB_NAME,
     SNAPSHOT_DIRECTORY,
+    STORE_NAME,
     LocalTailFile,
+    check_database,
 )
 from raftify.storage.records.format import EntryBlock
 from raftify.storage.records.tail import TailContents
@@ -69,10 +74,10 @@ class LogReader:
     transaction stays open between calls, so a running node can reuse its disk space.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, backend: Backend | None) -> None:
         """Use `open` instead, which also checks the argument."""
         self._path = path
-        self._view = _open_view(path)
+        self._view = _open_view(path, backend)
         try:
             self._contents = self._read_contents()
         except BaseException:
@@ -80,20 +85,24 @@ class LogReader:
             raise
 
     @classmethod
-    def open(cls, path: str | Path) -> LogReader:
+    def open(cls, path: str | Path, backend: Backend | None = None) -> LogReader:
         """Open the log directory at `path`.
 
+        Args:
+            backend: as for `Raft.open`. With a `KeyValueStore`, the node must be stopped, and the
+                reader locks the directory.
+
         Raises:
-            ConfigError: `path` is not a path.
+            ConfigError: `path` is not a path, or the log has another backend.
             NotALogDirectory: the directory has no log.
             StorageCorrupted: the log is corrupted.
             StorageLocked: this process already has the log open. LMDB does not support to open it
-                twice.
+                twice. With `backend`, also if another process has it open.
             StorageError: a newer version of raftify wrote the log; or a node is running and this
                 process may not write LMDB's reader table; or the log is in RocksDB and
                 `raftify-py[rocksdb]` is not installed.
         """
-        return cls(user_path("the log directory", path))
+        return cls(user_path("the log directory", path), backend)
 
     def refresh(self) -> None:
         """Read the current state of the log directory."""
@@ -355,8 +364,14 @@ class _EntriesReplaced(Exception):
     """The running node replaced entries that were already read, because they conflicted."""
 
 
-def _open_view(path: Path) -> LogView:
+def _open_view(path: Path, backend: Backend | None) -> LogView:
+    if backend is not None:
+        check_backend(backend)
     reject_links(path, LOG_NAMES)
+    with os_errors(path, "open the log in"):
+        check_database(path, DATA_FILE if backend is None else STORE_NAME)
+    if backend is not None and (path / STORE_NAME).is_dir():
+        return KeyValueView(backend, path / STORE_NAME)
     if (path / DATA_FILE).is_file():
         return LmdbView(path / DATA_FILE)
     if not (path / ROCKSDB_NAME).is_dir():

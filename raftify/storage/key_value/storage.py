@@ -1,4 +1,4 @@
-"""`KeyValueStorage`, which keeps the log in a program's `KeyValueStore`.
+"""`KeyValueStorage`, which keeps the log in a program's `KeyValueStore`, and `KeyValueView`.
 
 `RecordStorage` (`records/store.py`) implements the reads and writes. This module only opens the
 store in the directory `log.store`. A new store is created under a temporary name, and is renamed
@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import Self
@@ -26,8 +26,15 @@ from raftify.storage.key_value.environment import COUNTS_KEY, KeyValueEnvironmen
 from raftify.storage.key_value.interface import Backend
 from raftify.storage.key_value.transaction import END_KEYS, LOG_PREFIX, META_PREFIX, Version
 from raftify.storage.records import metadata as records
-from raftify.storage.records.directory import NEW_SUFFIX, STORE_NAME, check_empty
+from raftify.storage.records.directory import (
+    LOCK_FILE,
+    NEW_SUFFIX,
+    STORE_NAME,
+    DirectoryLock,
+    check_empty,
+)
 from raftify.storage.records.store import BLOCKS_PER_WRITE, RecordStorage
+from raftify.storage.records.view import LogView
 
 
 class KeyValueStorage(RecordStorage):
@@ -36,6 +43,8 @@ class KeyValueStorage(RecordStorage):
     Each node needs its own directory. Each change is one call of the store's `write`.
     """
 
+    #: The argument of `create`.
+    backend: Backend
     # A transaction keeps the blocks that it deletes in memory.
     _blocks_for_space = BLOCKS_PER_WRITE
 
@@ -64,7 +73,10 @@ class KeyValueStorage(RecordStorage):
                 log in LMDB.
         """
         check_backend(backend)
-        return cls._open(STORE_NAME, partial(_open_environment, backend), log_dir, config, logger)
+        open_environment = partial(_open_environment, backend)
+        storage = cls._open(STORE_NAME, open_environment, log_dir, config, logger)
+        storage.backend = backend
+        return storage
 
 
 def _open_environment(backend: Backend, path: Path, _config: Config) -> KeyValueEnvironment:
@@ -120,3 +132,30 @@ def _try_calls_on_another_thread(store: CheckedStore) -> None:
             "connections that all threads can share; with sqlite3, pass check_same_thread=False. "
             f"{error}"
         ) from error
+
+
+class KeyValueView(LogView):
+    """The log of a stopped node, open for `LogReader`.
+
+    It locks the log directory, because a store cannot show one state to a second process.
+    """
+
+    is_registered_reader = True
+
+    def __init__(self, backend: Backend, path: Path) -> None:
+        """Open the store in the directory `path`. Raises the exceptions of `LogReader.open`."""
+        with ExitStack() as opened:
+            lock = DirectoryLock(path.parent / LOCK_FILE)
+            opened.callback(lock.release)
+            self.environment = KeyValueEnvironment(backend, path)
+            opened.callback(self.environment.close)
+            self._opened = opened.pop_all()
+
+    def refresh(self) -> None:
+        """Do nothing, because no node can write."""
+
+    def check_pages(self) -> None:
+        """Do nothing, because only the store knows the structure of its files."""
+
+    def close(self) -> None:
+        self._opened.close()

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from raftify import Raft
-from raftify.errors import ConfigError
 from raftify.storage import StableStorage
 from raftify.storage.rocksdb import RocksDbStorage
 from tests.support.local_cluster import LocalCluster, make_config
-from tests.support.machines import Tally
-from tests.support.ports import free_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 
@@ -42,17 +37,3 @@ async def test_compaction_restart_and_joining_with_rocksdb(tmp_path: Path) -> No
             await node.raft.read_index()
         assert again.machine.encode() == late.machine.encode()
         assert again.machine.twice() == []
-
-
-async def test_open_resumes_with_rocksdb(tmp_path: Path) -> None:
-    async def write(backend: Any) -> bytes:
-        async with Raft.open(
-            Tally(), address=own, cluster=own, data_dir=tmp_path, backend=backend
-        ) as raft:
-            return await raft.propose(b"a", timeout=30)
-
-    own = free_address()
-    assert [await write("rocksdb") for _ in range(2)] == [b"a:1", b"a:2"]
-    assert (tmp_path / "log.rocksdb").is_dir()
-    with pytest.raises(ConfigError, match="backend must be"):
-        await write("sqlite")

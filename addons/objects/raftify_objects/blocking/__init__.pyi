@@ -3,12 +3,13 @@ import os
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from typing import Any, Concatenate, Generic, Literal, NoReturn, Self
+from typing import Any, Concatenate, Generic, NoReturn, Self
 
 from raftify.api.monitor import NodeMonitor
 from raftify.blocking import Raft, RaftServiceClient
 from raftify.config import Config
 from raftify.config.protection import Secrets
+from raftify.storage.key_value.interface import Backend
 from raftify_objects.blocking.wrappers import ClusterWatch
 from raftify_objects.locks.backend import LockCaller
 from raftify_objects.locks.held import P, R, S
@@ -79,7 +80,7 @@ class Node(Generic[S]):
         address: str,
         cluster: str | Iterable[str],
         data_dir: str | os.PathLike[str],
-        backend: Literal["lmdb", "rocksdb"] = "lmdb",
+        backend: Backend | None = None,
         initial_size: int | None = None,
         name: str | None = None,
         create: bool = True,

@@ -20,6 +20,7 @@ from raftify.errors import ConfigError, StorageCorrupted
 from raftify.monitoring.addon import Addon, EntryText
 from raftify.state_machine import AbstractStateMachine
 from raftify.storage import LogReader
+from raftify.storage.key_value.interface import Backend
 from raftify.wire.problem import Problem
 from raftify.wire.report import NodeReport, has_problem
 from raftify_objects.cli.call.parser import add_call
@@ -119,10 +120,10 @@ class ObjectsAddon(Addon):
             )
         return {"has_checked_records": has_checked_records}, text
 
-    def advice_after_restore(self, directory: Path) -> str:
+    def advice_after_restore(self, directory: Path, backend: Backend | None) -> str:
         from raftify_objects.cli.describe.entries import EntryTexts
 
-        with LogReader.open(directory) as log:
+        with LogReader.open(directory, backend) as log:
             if not EntryTexts(log).has_records:
                 return ""
         return (

@@ -35,6 +35,7 @@ from raftify.node.apply.applier import state_machine_payload
 from raftify.sessions import SessionTable, split_snapshot
 from raftify.storage import LogReader
 from raftify.storage.history.backup_file import check_backup_argument, read_backup
+from raftify.storage.key_value.interface import Backend
 from raftify.wire.records import SnapshotDescriptor
 
 __all__ = ["ReplayProgress", "replay"]
@@ -53,7 +54,11 @@ class ReplayProgress:
 
 
 def replay(
-    path: Path, machine: PersistentStateMachine, until: int | None, progress: ReplayProgress
+    path: Path,
+    machine: PersistentStateMachine,
+    until: int | None,
+    progress: ReplayProgress,
+    backend: Backend | None = None,
 ) -> None:
     """Bring `machine` to the state in the backup file or the data directory `path`.
 
@@ -61,6 +66,7 @@ def replay(
         machine: in its initial state. Its methods must not be coroutines. Its `Service` must
             compute all entries, because the proposals of clients are not applied.
         until: the index of the last entry to apply. None: the last committed entry.
+        backend: of the data directory; see `LogReader.open`.
 
     Raises:
         ConfigError: the file is compressed, or has no state at `until`.
@@ -71,7 +77,7 @@ def replay(
     check_backup_argument(path)
     builder = _Builder(machine, until, progress)
     if path.is_dir():
-        builder.read_directory(path)
+        builder.read_directory(path, backend)
     else:
         builder.read_backup(path)
 
@@ -89,11 +95,11 @@ class _Builder:
         #: entry. The sessions in the snapshot are not needed, because those entries use none.
         self._sessions = SessionTable(machine)
 
-    def read_directory(self, path: Path) -> None:
+    def read_directory(self, path: Path, backend: Backend | None) -> None:
         """Restore the snapshot of a log directory, and apply its committed entries."""
         self._progress.step("reading the snapshot and the log")
         try:
-            with LogReader.open(path) as reader:
+            with LogReader.open(path, backend) as reader:
                 first = reader.snapshot.metadata.index
                 last = self._end(first, max(reader.hard_state.commit, first))
                 # The snapshot of a new cluster has no file, because its state is empty.

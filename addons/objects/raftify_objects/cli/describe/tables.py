@@ -24,7 +24,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from raftify.cli.options import client_config, open_client
+from raftify.cli.options import backend_option, client_config, open_client
 from raftify.cli.output import make_console, print_json, print_warning, rows_table
 from raftify.client import RaftServiceClient
 from raftify.errors import (
@@ -74,9 +74,8 @@ async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
     """Yield a function that reads pages from a cluster, a data directory or a backup."""
     source = ",".join(arguments.addresses)
     if is_source_a_path(arguments):
-        with rebuilt_records(
-            user_path("the source", source, absolute=False), arguments.until
-        ) as reader:
+        path = user_path("the source", source, absolute=False)
+        with rebuilt_records(path, arguments.until, backend_option(arguments)) as reader:
 
             async def read_stored(request: PageRequest) -> RecordPage:
                 data = answer_page_query(reader, request.encode(), is_administrator=True)
