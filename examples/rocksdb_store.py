@@ -15,6 +15,8 @@ class RocksStore(KeyValueStore):
         options = rocksdict.Options(raw_mode=True)
         # By default, RocksDB ignores everything after a damaged record of its write-ahead log.
         options.set_wal_recovery_mode(rocksdict.DBRecoveryMode.tolerate_corrupted_tail_records())
+        # RocksDB frees deleted entries only after several full buffers, of 64 MiB by default.
+        options.set_write_buffer_size(4 << 20)
         self.db = rocksdict.Rdict(str(directory), options)
 
     def first(self, low: bytes, high: bytes) -> Pair | None:
