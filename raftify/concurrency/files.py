@@ -3,7 +3,7 @@
 Links: the owner of a data directory could replace a file by a symbolic link, for example to
 /etc/passwd. A command that runs as root would then overwrite that file. `private_opener` refuses a
 file that is a link, except on Windows, and creates files that only their owner can use. But it
-follows a link among the directories of the path, and LMDB and RocksDB open their files themselves.
+follows a link among the directories of the path, and the databases open their files themselves.
 So `reject_links` searches given names in the data directory, and all below them, and raises
 StorageError for a link. The data directory itself may be a link.
 
@@ -130,7 +130,7 @@ def reject_links(directory: Path, names: re.Pattern[str]) -> None:
     """Raise StorageError if one of the `names` in `directory` is or contains a symbolic link.
 
     A link would let the owner of the directory choose the files that another user overwrites.
-    `private_opener` is not sufficient: it follows links to directories, and LMDB and RocksDB open
+    `private_opener` is not sufficient: it follows links to directories, and the databases open
     their files themselves. Other names are ignored, because the directory can have other purposes.
     """
     for parent, folders, files in os.walk(directory):

@@ -37,7 +37,7 @@ def _replace_classes() -> None:
     """Make the registered objects unusable. Runs in the child, directly after a fork."""
     for item, error in _errors.items():
         item.__class__ = _unusable(type(item), error)
-        # Never free it: RocksDB would wait for its threads, and the process would not exit.
+        # Never free it: a store on RocksDB would wait for its threads, and prevent the exit.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(item))
 
 

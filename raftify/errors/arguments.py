@@ -70,7 +70,7 @@ def user_path(name: str, value: object, *, absolute: bool = True) -> Path:
 
     Raises:
         ConfigError: `value` is not a string or a path, is empty, has a null byte, or begins with an
-            unknown home directory. Or the complete path is not UTF-8, which LMDB and RocksDB need.
+            unknown home directory. Or the complete path is not UTF-8, which LMDB needs.
     """
     given = os.fspath(value) if isinstance(value, os.PathLike) else value
     # An empty path often comes from a variable that is not set. `Path` would treat it as ".".

@@ -7,7 +7,6 @@ backend.py          the interfaces of a database and of its files
 records/            the log as checksummed records in such a database
 lmdb/               `LmdbStorage`, the default
 key_value/          `KeyValueStorage`, for a database of the program's choice
-rocksdb/            `RocksDbStorage`, which needs an extra package
 snapshot_files.py   writes, checks, reads and deletes snapshots
 restart_files.py    the files that a node leaves for its next start
 recoverable.py      checks the data of a stopped node before a recovery

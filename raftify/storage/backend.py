@@ -2,7 +2,7 @@
 
 `Environment` is a key-value database with atomic transactions, `Directory` a flat directory of
 files, and `TailFile` the file with the last entries of the log. `LmdbEnvironment`,
-`RocksEnvironment`, `LocalDirectory` and `LocalTailFile` implement them. The simulator implements
+`KeyValueEnvironment`, `LocalDirectory` and `LocalTailFile` implement them. The simulator implements
 them with a simulated disk, so that it tests the code of `LmdbStorage` without changes.
 
 The module also has `StorageSpace`, which reports the used and the free space to the storage quota,
@@ -70,7 +70,7 @@ _GROUP_AND_OTHERS: Final = 0o077
 #: these names are checked for symbolic links and permissions, because the directory can also have
 #: files of other programs.
 LOG_NAMES: Final = re.compile(
-    r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb|store))(\.new)?(-lock)?|snapshots|old-\d+"
+    r"(LOCK|ORIGIN|log\.(mdb|tail|store))(\.new)?(-lock)?|snapshots|old-\d+"
     r"|restore\.(new|moving)"
 )
 #: The same for an archive: its files, and the subdirectories that are named by a hash of a store
@@ -191,14 +191,10 @@ class Environment(Protocol):
 
 @runtime_checkable
 class MeasuredEnvironment(Protocol):
-    """Optional methods of an `Environment`. The storage quota needs them."""
+    """The optional method of an `Environment`. The storage quota needs it."""
 
     def space(self) -> StorageSpace:
         """Measure the space. Can be called from any thread."""
-        ...
-
-    def reclaim_space(self) -> None:
-        """Free the space of deleted records now, if the database would do it later."""
         ...
 
 
@@ -415,7 +411,7 @@ def os_errors(path: Path, action: str) -> Iterator[None]:
 def restrict(directory: Path, names: re.Pattern[str], logger: logging.Logger) -> None:
     """Make the files of raftify in `directory` inaccessible to other users.
 
-    RocksDB and copy programs create files that other users can read. This function removes those
+    Stores and copy programs create files that other users can read. This function removes those
     permissions from each entry that matches `names`, including its contents. If that fails, it logs
     a warning.
 
@@ -455,14 +451,14 @@ def _restrict(path: Path) -> Iterator[OSError]:
         if stat.S_ISDIR(status.st_mode):
             for child in path.iterdir():
                 yield from _restrict(child)
-        # A file of root in a RocksDB directory of another user keeps its permissions. RocksDB
-        # creates such files while root runs `raftify-cli recover`, and the user of the node must be
+        # A file of root in the `log.store` of another user keeps its permissions. A store can
+        # create such files while root runs `raftify-cli recover`, and the user of the node must be
         # able to read them afterwards.
-        elif status.st_uid == 0 != path.parent.stat().st_uid and path.parent.suffix == ".rocksdb":
+        elif status.st_uid == 0 != path.parent.stat().st_uid and path.parent.suffix == ".store":
             return
         if status.st_mode & _GROUP_AND_OTHERS and not stat.S_ISLNK(status.st_mode):
             path.chmod(stat.S_IMODE(status.st_mode) & ~_GROUP_AND_OTHERS)
     except FileNotFoundError:
-        pass  # RocksDB deletes files in the background
+        pass  # a store can delete files in the background
     except OSError as error:
         yield error

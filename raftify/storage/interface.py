@@ -6,9 +6,8 @@ makes the changes one at a time, mostly with `write`, which stores a `WriteBatch
 threads read meanwhile. The docstring of the class has the rules for durability, threads and errors.
 
 This module is only the contract, with defaults for the optional methods. `log_state.py` checks the
-changes against the rules of Raft. `MemStorage`, `LmdbStorage` and `RocksDbStorage` implement the
-interface. To write another backend, implement `StableStorage` and run the conformance suite
-`raftify.testing.CrashSafeStorageSuite`.
+changes against the rules of Raft. `MemStorage` and `RecordStorage` implement the interface. For
+another database, implement `KeyValueStore`, which needs only four methods.
 """
 
 from __future__ import annotations

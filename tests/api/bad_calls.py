@@ -173,13 +173,12 @@ FUNCTIONS: Final[Table] = {
     },
     "LmdbStorage.create": {"log_dir": "directory", "config": "config", "logger": "logger"},
     "LogReader.open": {"path": "directory", "backend": "backend"},
-    "RocksDbStorage.create": {"log_dir": "directory", "config": "config", "logger": "logger"},
 }
 #: The result of `LogReader.open`.
 LOG_READER: Final[Table] = {
     "close": {},
     "entries": {"low": "own_index", "high": "own_index"},
-    "open": {"path": "directory"},
+    "open": FUNCTIONS["LogReader.open"],
     "open_snapshot": {},
     "refresh": {},
     "verify": {},

@@ -31,7 +31,6 @@ from raftify.config import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
 from raftify.storage import ArchiveReader, KeyValueStorage, LogReader
-from raftify.storage.rocksdb import RocksDbStorage
 from tests.api import bad_calls
 from tests.api.bad_calls import (
     CLIENT,
@@ -151,7 +150,6 @@ async def test_functions_without_a_node(
         "KeyValueStorage.create": KeyValueStorage.create,
         "LmdbStorage.create": LmdbStorage.create,
         "LogReader.open": LogReader.open,
-        "RocksDbStorage.create": RocksDbStorage.create,
     }
     assert sorted(parameters(functions[name])) == sorted(FUNCTIONS[name])
     assert "\n".join(await find_accepted_values(functions[name], name, FUNCTIONS[name])) == ""

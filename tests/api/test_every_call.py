@@ -20,7 +20,6 @@ PACKAGES: Final = (
     "raftify.client",
     "raftify.config",
     "raftify.storage",
-    "raftify.storage.rocksdb",
 )
 WITHOUT_ROWS: Final = {
     "raftify.core": "called only by a driver; tested in tests/core/test_invalid_input.py",
@@ -51,10 +50,8 @@ REASONS: Final = {
     "HeedStorage*": "another name of LmdbStorage",
     **dict.fromkeys(["RawNode*", "Ready*"], WITHOUT_ROWS["raftify.core"]),
     "MemStorage.*": "called by the node; tested in tests/storage",
-    "RocksDbStorage.*": "called by the node; tested in tests/storage",
     "LmdbStorage": "created by its method `create`",
     "MemStorage": "created by its method `create`",
-    "RocksDbStorage": "created by its method `create`",
     "LogReader": "created by its method `open`",
     "Raft.open": "tested in test_open.py",
     "Raft": "created by its method `bootstrap`",
@@ -145,4 +142,4 @@ def test_all_reasons_are_used() -> None:
 
 def test_all_kinds_of_calls_are_found() -> None:
     names = {name for package in PACKAGES for name, _ in public_callables(package)}
-    assert {"create_client", "Config.load", "RocksDbStorage.create", "Raft.propose"} <= names
+    assert {"create_client", "Config.load", "KeyValueStorage.create", "Raft.propose"} <= names

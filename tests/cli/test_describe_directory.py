@@ -349,7 +349,7 @@ def test_output_in_ascii(sample: Path) -> None:
 @pytest.mark.real
 def test_read_while_another_process_writes(sample: Path, capsys: Capture) -> None:
     seen = 7
-    with writing(sample, "lmdb", burst=100) as writer:
+    with writing(sample, burst=100) as writer:
         for _ in range(10):
             writer.start()
             # The writer is still running, so only a part of its entries is visible, without gaps.

@@ -13,7 +13,6 @@ import pytest
 
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.storage.records.directory import LOCK_FILE, DirectoryLock
-from raftify.storage.rocksdb import RocksDbStorage
 from tests.cli.log_directories import create_sample_log
 
 Capture = pytest.CaptureFixture[str]
@@ -58,24 +57,6 @@ def without_privileges() -> Iterator[None]:
         yield
     finally:
         os.seteuid(before)
-
-
-@pytest.mark.parametrize("what", ["logs", "metadata"])
-def test_rocksdb_needs_no_write_permission(capsys: Capture, what: str) -> None:
-    with tempfile.TemporaryDirectory(prefix="raftify-read-only-") as made:
-        Path(made).chmod(0o755)
-        path = Path(made) / "log"
-        create_sample_log(path, RocksDbStorage.create)
-        make_unwritable(path)
-        files = sorted(path.rglob("*"))
-        with without_privileges():
-            code = main(["describe", what, str(path)])
-        out, err = capsys.readouterr()
-        assert (code, err) == (EXIT_OK, "")
-        assert "127.0.0.1:60062" in out
-        assert sorted(path.rglob("*")) == files
-        for directory in (path, *path.rglob("*/")):
-            directory.chmod(0o755)
 
 
 @pytest.mark.parametrize("what", ["logs", "metadata"])

@@ -1,6 +1,6 @@
 """A process that writes to a log while a test reads it.
 
-The process runs `python -m tests.cli.writer DIRECTORY KIND BURST`. It writes BURST entries
+The process runs `python -m tests.cli.writer DIRECTORY BURST`. It writes BURST entries
 for each line of its standard input, and then prints the last index. `writing` starts it.
 """
 
@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import IO
 
 from raftify.core.types import Entry
-from raftify.storage import LmdbStorage, WriteBatch
-from tests.cli.log_directories import OpenStorage, open_storage
+from raftify.storage import WriteBatch
+from tests.cli.log_directories import open_storage
 from tests.support.forked_python import PYTHON
 
 
@@ -37,8 +37,8 @@ class Writer:
 
 
 @contextmanager
-def writing(directory: Path, kind: str, *, burst: int) -> Iterator[Writer]:
-    """Run the process on a log of the kind "lmdb" or "rocksdb". It must exit without an error."""
+def writing(directory: Path, *, burst: int) -> Iterator[Writer]:
+    """Run the process on the log in `directory`. It must exit without an error."""
     with subprocess.Popen(
         [
             *PYTHON,
@@ -47,7 +47,6 @@ def writing(directory: Path, kind: str, *, burst: int) -> Iterator[Writer]:
             "-m",
             "tests.cli.writer",
             directory,
-            kind,
             str(burst),
         ],
         stdin=subprocess.PIPE,
@@ -66,13 +65,8 @@ def writing(directory: Path, kind: str, *, burst: int) -> Iterator[Writer]:
             process.kill()
 
 
-def run(directory: Path, kind: str, burst: int) -> None:
-    create: OpenStorage = LmdbStorage.create
-    if kind == "rocksdb":
-        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional dependency
-
-        create = RocksDbStorage.create
-    storage = open_storage(directory, create)
+def run(directory: Path, burst: int) -> None:
+    storage = open_storage(directory)
     index = storage.last_index()
     print("open", flush=True)  # noqa: T201 - `writing` reads it
     for _ in sys.stdin:
@@ -85,4 +79,4 @@ def run(directory: Path, kind: str, burst: int) -> None:
 
 
 if __name__ == "__main__":
-    run(Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]))
+    run(Path(sys.argv[1]), int(sys.argv[2]))

@@ -2,7 +2,7 @@
 
     python -m tests.storage.sync_points DIRECTORY FIRST_SEED END_SEED
 
-The last part of DIRECTORY selects the backend: "rocksdb", and otherwise LMDB.
+The last part of DIRECTORY selects the backend: "lmdb", "sqlite" or "rocksdb".
 
 A kill does not show a missing sync, because the kernel keeps the data. And LMDB syncs in C, where
 no mock can see it. So a child process writes to the store under a seccomp filter (Linux), which
@@ -37,10 +37,13 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
-from raftify.storage import LmdbStorage, MemStorage, StableStorage
+from examples.kvstore.log_store import SqliteStore
+from examples.rocksdb_store import RocksStore
+from raftify.storage import KeyValueStorage, LmdbStorage, MemStorage, StableStorage
 from raftify.testing.suites.storage_data import describe, take_step
 from tests.storage import kill_points
 from tests.storage.kill_points import ALLOW, IF_EQUAL, INSTRUCTION, LOAD, NUMBERS, RETURN
@@ -217,11 +220,12 @@ def main() -> None:
     """Run several seeds, and print the number of power failures for each kind of file."""
     directory, first, end = directory_and_seeds("tests.storage.sync_points", __doc__)
     found: Counter[str] = Counter()
-    open_store: Open = LmdbStorage.create
-    if directory.name == "rocksdb":
-        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional
-
-        open_store = RocksDbStorage.create
+    backends: dict[str, Open] = {
+        "lmdb": LmdbStorage.create,
+        "sqlite": partial(KeyValueStorage.create, SqliteStore),
+        "rocksdb": partial(KeyValueStorage.create, RocksStore),
+    }
+    open_store = backends[directory.name]
     if kill_points.is_possible():
         for seed in range(first, end):
             found += try_seed(open_store, directory / f"life{seed}", seed)

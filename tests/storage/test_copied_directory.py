@@ -6,20 +6,21 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from examples.rocksdb_store import RocksStore
 from raftify.errors import StorageCorrupted, StorageFull, StorageLocked
-from raftify.storage import LogReader
+from raftify.storage import KeyValueStorage, LogReader
 from raftify.storage.interface import StableStorage
 from raftify.storage.lmdb.storage import LmdbStorage
 from raftify.storage.memory import MemStorage
 from raftify.storage.records.directory import has_log_set_aside, set_aside_log
 from raftify.storage.records.origin import OriginFile
 from raftify.storage.records.store import RecordStorage
-from raftify.storage.rocksdb import RocksDbStorage
 from raftify.testing.simulation.disk import SimulatedDisk
 from raftify.testing.simulation.disk_files import ProcessIsDead
 from tests.storage.making import IDENTITY, MEMBERS, fill
@@ -32,7 +33,9 @@ def _lmdb(path: Path) -> StableStorage:
 Open = Callable[[Path], StableStorage]
 
 
-@pytest.fixture(params=[_lmdb, RocksDbStorage.create], ids=["lmdb", "rocksdb"])
+@pytest.fixture(
+    params=[_lmdb, partial(KeyValueStorage.create, RocksStore)], ids=["lmdb", "rocksdb"]
+)
 def open_store(request: pytest.FixtureRequest) -> Open:
     function: Open = request.param
     return function
@@ -216,7 +219,8 @@ def check_set_aside(open_store: Open, path: Path, subdirectory: str) -> None:
     fill(storage)
     storage.close()
     assert has_log_set_aside(path)
-    with LogReader.open(path / subdirectory) as old:
+    backend = RocksStore if (path / subdirectory / "log.store").exists() else None
+    with LogReader.open(path / subdirectory, backend) as old:
         assert old.last_index == 301
         assert [*old.verify()] == []
 
@@ -268,7 +272,7 @@ def test_snapshots_without_a_log_stay_corrupted(open_store: Open, path: Path) ->
     """A log that was deleted after `set_aside_log` must not be replaced by a new one."""
     set_aside_log(path)
     check_set_aside(open_store, path, "old-1")
-    for log in (path / "log.mdb", path / "log.rocksdb"):
+    for log in (path / "log.mdb", path / "log.store"):
         if log.is_dir():
             shutil.rmtree(log)
         else:

@@ -7,15 +7,17 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from examples.rocksdb_store import RocksStore
 from raftify.errors import StorageError
+from raftify.storage import KeyValueStorage
 from raftify.storage.interface import StableStorage
 from raftify.storage.lmdb.storage import LmdbStorage
 from raftify.storage.memory import MemStorage
-from raftify.storage.rocksdb import RocksDbStorage
 from tests.storage.making import IDENTITY, MEMBERS
 from tests.support.storage.other_programs import delete, replace_by_copy, truncate
 
@@ -24,7 +26,10 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-@pytest.fixture(params=[LmdbStorage.create, RocksDbStorage.create], ids=["lmdb", "rocksdb"])
+@pytest.fixture(
+    params=[LmdbStorage.create, partial(KeyValueStorage.create, RocksStore)],
+    ids=["lmdb", "rocksdb"],
+)
 def create(request: pytest.FixtureRequest) -> Callable[[Path], StableStorage]:
     make: Callable[[Path], StableStorage] = request.param
     return make

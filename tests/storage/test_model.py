@@ -10,12 +10,19 @@ import pytest
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from examples.kvstore.log_store import SqliteStore
 from raftify.config import Config
 from raftify.core.entry_size import limit_size
 from raftify.core.types import Entry, HardState, SnapshotMetadata
 from raftify.errors import Compacted, Unavailable
-from raftify.storage import LmdbStorage, LogReader, MemStorage, StableStorage, WriteBatch
-from raftify.storage.rocksdb import RocksDbStorage
+from raftify.storage import (
+    KeyValueStorage,
+    LmdbStorage,
+    LogReader,
+    MemStorage,
+    StableStorage,
+    WriteBatch,
+)
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 pytestmark = pytest.mark.slow
@@ -171,14 +178,14 @@ class LmdbMachine(StorageMachine):
         self.directory.cleanup()
 
 
-class RocksDbMachine(StorageMachine):
+class KeyValueMachine(StorageMachine):
     def __init__(self) -> None:
         self.directory = tempfile.TemporaryDirectory()
         super().__init__()
 
     def make(self) -> StableStorage:
-        storage: StableStorage = RocksDbStorage.create(
-            self.directory.name, Config(entry_cache_bytes=8_000)
+        storage: StableStorage = KeyValueStorage.create(
+            SqliteStore, self.directory.name, Config(entry_cache_bytes=8_000)
         )
         return storage
 
@@ -200,5 +207,5 @@ TestMemStorageModel = StorageMachine.TestCase
 TestMemStorageModel.settings = _SETTINGS
 TestLmdbStorageModel = LmdbMachine.TestCase
 TestLmdbStorageModel.settings = _SETTINGS
-TestRocksDbStorageModel = RocksDbMachine.TestCase
-TestRocksDbStorageModel.settings = settings(_SETTINGS, max_examples=_EXAMPLES // 2)
+TestKeyValueStorageModel = KeyValueMachine.TestCase
+TestKeyValueStorageModel.settings = settings(_SETTINGS, max_examples=_EXAMPLES // 2)

@@ -5,14 +5,16 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from examples.rocksdb_store import RocksStore
 from raftify import Config, LmdbStorage
 from raftify.node.snapshots import open_archive
+from raftify.storage import KeyValueStorage
 from raftify.storage.records.directory import set_aside_log
-from raftify.storage.rocksdb import RocksDbStorage
 from tests.storage.making import fill, make_entries
 
 
@@ -38,7 +40,9 @@ def expose(top: Path) -> None:
 
 @pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
 def test_new_and_old_files_are_private(tmp_path: Path, backend: str) -> None:
-    create = RocksDbStorage.create if backend == "rocksdb" else LmdbStorage.create
+    create = (
+        partial(KeyValueStorage.create, RocksStore) if backend == "rocksdb" else LmdbStorage.create
+    )
     path = tmp_path / "data"
     config = Config(archive_compacted_logs=True, compacted_log_dir=tmp_path / "archive")
     with closing(create(path, config)) as storage:

@@ -9,15 +9,15 @@ import pytest
 
 from raftify.config import Config
 from raftify.storage import LmdbStorage, WriteBatch
-from raftify.storage.rocksdb import RocksDbStorage
+from tests.cli.log_directories import OpenStorage, create_in_sqlite
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 
-@pytest.mark.parametrize("kind", [LmdbStorage, RocksDbStorage])
+@pytest.mark.parametrize("create", [LmdbStorage.create, create_in_sqlite])
 def test_the_space_of_compacted_entries_can_be_used_again(
-    tmp_path: Path, kind: type[LmdbStorage | RocksDbStorage]
+    tmp_path: Path, create: OpenStorage
 ) -> None:
-    with closing(kind.create(tmp_path, Config(lmdb_map_size=4 << 20))) as storage:
+    with closing(create(tmp_path, Config(lmdb_map_size=4 << 20))) as storage:
         storage.initialize(IDENTITY, MEMBERS)
         measure = storage.space_check()
         assert measure is not None
@@ -27,6 +27,6 @@ def test_the_space_of_compacted_entries_can_be_used_again(
         storage.compact(22)
         storage.reclaim_space()
         assert measure().log_bytes < 50_000
-        assert (measure().reusable_bytes > 2_000_000) == (kind is LmdbStorage)
+        assert (measure().reusable_bytes > 2_000_000) == isinstance(storage, LmdbStorage)
         # LMDB needs consecutive pages. Neither the free ones nor the rest of the map are enough.
         storage.write(WriteBatch(entries=make_entries(22, 23, size=3_000_000)))

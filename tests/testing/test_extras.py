@@ -27,9 +27,7 @@ def run_without(packages: str, code: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.real
 def test_raftify_works_without_optional_packages() -> None:
-    done = run_without(
-        "pytest rocksdict uvloop", "import raftify, raftify.testing, raftify.cli.main"
-    )
+    done = run_without("pytest uvloop", "import raftify, raftify.testing, raftify.cli.main")
     assert (done.returncode, done.stderr) == (0, "")
 
 
@@ -46,11 +44,6 @@ def test_the_import_loads_no_library_that_only_some_programs_need() -> None:
         ("pytest", "raftify.testing import StorageSuite", "raftify-py[testing]"),
         ("pytest", "raftify.testing import StateMachineSuite", "raftify-py[testing]"),
         ("time_machine", "raftify.testing import StateMachineSuite", "raftify-py[testing]"),
-        (
-            "rocksdict",
-            "raftify.storage.rocksdb import RocksDbStorage",
-            "pip install 'raftify-py[rocksdb]'",
-        ),
     ],
 )
 def test_the_error_names_the_package_to_install(package: str, name: str, remedy: str) -> None:

@@ -4,22 +4,21 @@ The reader provides the entries, the file of the latest snapshot, and the metada
 state and the membership. The metadata is that of the opening or of the last `refresh`. `verify`
 checks the database, all entries and the snapshot file, and yields each problem.
 
-A tool must not disturb the node. So the reader does not lock the directory. It also reads the
-entries in many short transactions, because LMDB cannot reuse the pages that an open transaction
-sees. The newest entries can be in the tail file (`records/tail.py`). The reader returns them after
-those of the database.
+A tool must not disturb the node. So with LMDB, the reader does not lock the directory. It also
+reads the entries in many short transactions, because LMDB cannot reuse the pages that an open
+transaction sees. The newest entries can be in the tail file (`records/tail.py`). The reader returns
+them after those of the database. A `KeyValueStore` can be read only while its node is stopped.
 
-With RocksDB, the reader sees the entries of the last `refresh`. With LMDB, the node can change the
-log between two of these transactions. For example, the reader has returned entry 8 with term 2, and
-a new leader then replaces the entries from 8 on. Before the reader continues, it checks that entry
-8 still has term 2. The term differs, so the reader knows that entry 9 belongs to another history.
-`entries` continues with the new entry 9. `verify`, which checks that terms do not decrease, does
-not compare the terms of these two entries. If the node has compacted the next entry, `entries`
-raises Compacted, and `verify` continues at the new first index.
+The node can change the log between two transactions. For example, the reader has returned entry 8
+with term 2, and a new leader then replaces the entries from 8 on. Before the reader continues, it
+checks that entry 8 still has term 2. The term differs, so the reader knows that entry 9 belongs to
+another history. `entries` continues with the new entry 9. `verify`, which checks that terms do not
+decrease, does not compare the terms of these two entries. If the node has compacted the next entry,
+`entries` raises Compacted, and `verify` continues at the new first index.
 
 Invariants:
 
-- The reader changes no data in the directory. It only registers in LMDB's table of readers.
+- The reader changes no data in the directory. With LMDB, it only registers in the table of readers.
 - No transaction is open while the caller's code runs.
 - `entries` returns consecutive indices, and only entries whose checksums are valid.
 """
@@ -54,7 +53,6 @@ from raftify.storage.records import entry_blocks
 from raftify.storage.records import metadata as records
 from raftify.storage.records.directory import (
     DATA_FILE,
-    ROCKSDB_NAME,
     SNAPSHOT_DIRECTORY,
     STORE_NAME,
     LocalTailFile,
@@ -67,11 +65,10 @@ from raftify.storage.snapshot_files import SnapshotFiles, check_file
 
 
 class LogReader:
-    """Reads a log directory without modifying or locking it.
+    """Reads a log directory without modifying the log.
 
     The properties show the state when the reader was opened or last refreshed. Entries are read on
-    demand: an LMDB log shows the current ones, a RocksDB log those of the last refresh. No
-    transaction stays open between calls, so a running node can reuse its disk space.
+    demand. No transaction stays open between calls, so a running node can reuse its disk space.
     """
 
     def __init__(self, path: Path, backend: Backend | None) -> None:
@@ -99,14 +96,12 @@ class LogReader:
             StorageLocked: this process already has the log open. LMDB does not support to open it
                 twice. With `backend`, also if another process has it open.
             StorageError: a newer version of raftify wrote the log; or a node is running and this
-                process may not write LMDB's reader table; or the log is in RocksDB and
-                `raftify-py[rocksdb]` is not installed.
+                process may not write LMDB's reader table; or the store failed.
         """
         return cls(user_path("the log directory", path), backend)
 
     def refresh(self) -> None:
         """Read the current state of the log directory."""
-        self._view.refresh()
         self._contents = self._read_contents()
 
     def _read_contents(self) -> records.Contents:
@@ -374,15 +369,6 @@ def _open_view(path: Path, backend: Backend | None) -> LogView:
         return KeyValueView(backend, path / STORE_NAME)
     if (path / DATA_FILE).is_file():
         return LmdbView(path / DATA_FILE)
-    if not (path / ROCKSDB_NAME).is_dir():
-        raise NotALogDirectory(
-            f"{path} is not a log directory: it has no {DATA_FILE} and no {ROCKSDB_NAME}"
-        )
-    try:
-        from raftify.storage.rocksdb.storage import RocksView  # noqa: PLC0415 - optional extra
-    except ImportError as error:
-        raise StorageError(
-            f"{path} has a RocksDB log, which needs an extra package: pip install "
-            f"'raftify-py[rocksdb]' ({error})"
-        ) from error
-    return RocksView(path / ROCKSDB_NAME)
+    raise NotALogDirectory(
+        f"{path} is not a log directory: it has no {DATA_FILE} and no {STORE_NAME}"
+    )

@@ -136,9 +136,6 @@ class KeyValueEnvironment:
         """
         return StorageSpace(*disk_space(self.path), self._version.log_bytes)
 
-    def reclaim_space(self) -> None:
-        """Do nothing, because the store decides when it frees space."""
-
     def is_more_than_half_full(self) -> bool:
         """Return False, because only the disk limits the size."""
         return False

@@ -151,9 +151,6 @@ class KeyValueView(LogView):
             opened.callback(self.environment.close)
             self._opened = opened.pop_all()
 
-    def refresh(self) -> None:
-        """Do nothing, because no node can write."""
-
     def check_pages(self) -> None:
         """Do nothing, because only the store knows the structure of its files."""
 

@@ -206,9 +206,6 @@ class LmdbEnvironment:
             reusable = self._used_bytes() - log - meta
         return StorageSpace(*disk_space(self.path), log, self._map_size, reusable)
 
-    def reclaim_space(self) -> None:
-        """Do nothing, because the file never shrinks. LMDB uses its free pages again."""
-
     def is_more_than_half_full(self) -> bool:
         """Return True if the file has reached more than half of the map size."""
         return self._used_bytes() > self._map_size // 2

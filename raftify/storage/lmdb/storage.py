@@ -126,9 +126,6 @@ class LmdbView(LogView):
             self.environment.close()
             raise
 
-    def refresh(self) -> None:
-        """Do nothing, because each transaction sees the latest writes."""
-
     def check_pages(self) -> None:
         # The check reads the file without LMDB. While this read transaction is open, a running node
         # reuses no page of the current state or of a later state.

@@ -1,4 +1,4 @@
-"""A log as checksummed records in a key-value database. LMDB and RocksDB share this code.
+"""A log as checksummed records in a key-value database. All backends on disk share this code.
 
 format.py         the bytes of the records
 store.py          `RecordStorage`, the base class of the backends on disk

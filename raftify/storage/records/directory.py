@@ -13,7 +13,6 @@ A log directory contains:
     LOCK            lock file; contains the process id of the node that has the directory open
     log.mdb         the log of LmdbStorage; LMDB adds log.mdb-lock
     log.tail        the last entries of LmdbStorage, see `tail.py`; a clean stop removes it
-    log.rocksdb/    the log of RocksDbStorage, instead of log.mdb
     log.store/      the files of a `KeyValueStore`, instead of log.mdb
     snapshots/      snapshot files, and the files of `restart_files.py`
     ORIGIN          reveals copies of the directory, see `origin.py`
@@ -99,10 +98,9 @@ SNAPSHOT_DIRECTORY: Final = "snapshots"
 #: Name of the LMDB file. LMDB adds a reader table with the suffix "-lock".
 DATA_FILE: Final = "log.mdb"
 TAIL_FILE: Final = "log.tail"
-ROCKSDB_NAME: Final = "log.rocksdb"
 #: Name of the directory that a `KeyValueStore` gets.
 STORE_NAME: Final = "log.store"
-_DATABASES: Final = (DATA_FILE, ROCKSDB_NAME, STORE_NAME)
+_DATABASES: Final = (DATA_FILE, STORE_NAME)
 #: Suffix of a new store until it is complete.
 NEW_SUFFIX: Final = ".new"
 _SET_ASIDE_PREFIX: Final = "old-"
@@ -154,8 +152,8 @@ class LogDirectory:
             environment = open_environment()
             on_error.callback(environment.close)
             files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
-            # If `database` is a directory, the files in it are not included: RocksDB replaces them
-            # during its normal work.
+            # If `database` is a directory, the files in it are not included: a store can replace
+            # them during its normal work.
             in_use = [path / LOCK_FILE, database]
             if database.name == DATA_FILE:
                 # A `LogReader` can read safely only with the node's table of readers.
@@ -222,12 +220,6 @@ def check_empty(path: Path, name: str) -> None:
         StorageCorrupted: the directory has snapshots or a tail file, so its log was deleted.
     """
     check_database(path, name)
-    for other in _DATABASES:
-        if other != name and (path / other).exists():
-            raise NotALogDirectory(
-                f"{path} already has a log of another storage backend, {other}: open it with that "
-                "backend, or use an empty directory and a new node id"
-            )
     _set_aside_snapshots(path)
     files = (path / SNAPSHOT_DIRECTORY).glob("*")
     has_snapshots = any(file.suffix in (FINISHED_SUFFIX, STOP_SUFFIX) for file in files)
@@ -348,7 +340,6 @@ def take_back_log(path: Path, old: Path) -> None:
     lock = DirectoryLock(path / LOCK_FILE)
     try:
         (path / DATA_FILE).unlink(missing_ok=True)
-        shutil.rmtree(path / ROCKSDB_NAME, ignore_errors=True)
         shutil.rmtree(path / STORE_NAME, ignore_errors=True)
         if (old / SNAPSHOT_DIRECTORY).exists():
             shutil.rmtree(path / SNAPSHOT_DIRECTORY, ignore_errors=True)

@@ -1,8 +1,8 @@
 """The byte format of the records in a log directory.
 
 A record is a key with its value. This module encodes and decodes records, and checks their own
-checksums. `entry_blocks.py` and `metadata.py` read and write them, and detect stale ones. LMDB and
-RocksDB store the same records. There are two databases, `log` and `meta`. Numbers are unsigned and
+checksums. `entry_blocks.py` and `metadata.py` read and write them, and detect stale ones. All
+backends store the same records. There are two databases, `log` and `meta`. Numbers are unsigned and
 little-endian unless stated otherwise.
 
 `log` contains the entries. Each record is a block of consecutive entries:

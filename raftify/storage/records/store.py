@@ -1,6 +1,6 @@
 """`RecordStorage`, the base class of the storage backends on disk.
 
-`LmdbStorage`, `RocksDbStorage` and the simulator's storage differ only in the `Environment` that
+`LmdbStorage`, `KeyValueStorage` and the simulator's storage differ only in the `Environment` that
 stores their records, and in whether they use a tail file.
 
 The storage thread waits milliseconds for each write. The event loop reads the log meanwhile, and
@@ -415,8 +415,6 @@ class RecordStorage(StableStorage):
     def reclaim_space(self) -> None:
         with self._write_lock, self._env.reserved_space():
             self._free_pages(self._initialized().state)
-            if isinstance(self._env, MeasuredEnvironment):
-                self._env.reclaim_space()
 
     def save_peer_store_id(self, node_id: int, store_id: str) -> None:
         with self._write_lock:

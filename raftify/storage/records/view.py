@@ -1,9 +1,9 @@
 """`LogView`: how `LogReader` opens a log that a running node may be writing to.
 
-`LogView` is an abstract class for an open, read-only database. `LmdbView` and `RocksView` implement
-it. It has no relation to the `_View` of `store.py`.
+`LogView` is an abstract class for an open, read-only database. `LmdbView` and `KeyValueView`
+implement it. It has no relation to the `_View` of `store.py`.
 
-The reader does not lock the log directory, so the node in another process can change the files
+`LmdbView` does not lock the log directory, so the node in another process can change the files
 between two reads. `retry_on_concurrent_write` repeats a read that may have failed for this reason.
 It makes up to 100 attempts while the read raises `ConcurrentWrite`, and then raises StorageError. A
 mix of old and new data can also look like corruption, so it raises StorageCorrupted only after
@@ -33,12 +33,7 @@ class LogView(ABC):
 
     #: See `LogReader.is_registered_reader`.
     is_registered_reader: bool
-    #: The open databases. `refresh` can replace them.
     environment: Environment
-
-    @abstractmethod
-    def refresh(self) -> None:
-        """Make the latest writes of the node visible."""
 
     @abstractmethod
     def check_pages(self) -> None:
@@ -50,9 +45,8 @@ class LogView(ABC):
 
     def read(self, function: Callable[[Environment, Transaction], T]) -> T:
         """Call `function` in a new read transaction, and return its result."""
-        environment = self.environment
-        with environment.reading() as transaction:
-            return function(environment, transaction)
+        with self.environment.reading() as transaction:
+            return function(self.environment, transaction)
 
 
 class ConcurrentWrite(Exception):

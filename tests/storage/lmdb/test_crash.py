@@ -23,7 +23,7 @@ from tests.support.forked_python import PYTHON
 #: RAFTIFY_SOAK multiplies the number of seeds, for long test runs.
 SOAK = int(os.environ.get("RAFTIFY_SOAK", "1"))
 #: The suffixes of the files in which each backend stores entries.
-_SYNCED_FILES = {"lmdb": (".mdb", ".tail"), "rocksdb": (".log",)}
+_SYNCED_FILES = {"lmdb": (".mdb", ".tail"), "sqlite": (".db-wal",), "rocksdb": (".log",)}
 
 
 @pytest.mark.slow
@@ -48,7 +48,7 @@ def test_kill_at_each_system_call_leaves_a_complete_state(
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
+@pytest.mark.parametrize("backend", _SYNCED_FILES)
 def test_acknowledged_writes_survive_a_power_failure(tmp_path: Path, backend: str) -> None:
     """The disk keeps only the data and the names for which the storage has called a sync."""
     found = _tally("sync_points", tmp_path / backend, seeds=SOAK)

@@ -103,10 +103,10 @@ def test_forked_child_does_not_keep_the_lock(tmp_path: Path) -> None:
 
 _FORK_AND_READ = """
 import os, signal, sys
-from raftify.storage.lmdb.storage import LmdbStorage
-from raftify.storage.rocksdb import RocksDbStorage
-for kind in (LmdbStorage, RocksDbStorage):
-    storage = kind.create(sys.argv[1] + kind.__name__)
+from examples.rocksdb_store import RocksStore
+from raftify.cluster.open_store import open_backend
+for number, backend in enumerate([None, RocksStore]):
+    storage = open_backend(backend, sys.argv[1] + str(number))
     if os.fork() == 0:
         signal.alarm(20)
         try:
