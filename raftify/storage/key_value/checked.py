@@ -18,6 +18,7 @@ from pathlib import Path
 from raftify.errors import ConfigError, StorageError, StorageFull
 from raftify.errors.arguments import signature_of
 from raftify.storage.backend import FULL_ERRORS, MIN_FREE_BYTES, disk_space
+from raftify.storage.key_value.cursor import successor
 from raftify.storage.key_value.interface import Backend, Item, KeyValueStore
 
 
@@ -119,8 +120,3 @@ class CheckedStore:
             if is_full or (isinstance(error, OSError) and error.errno in FULL_ERRORS):
                 raise StorageFull(f"{text}. Free some disk space, and restart the node") from error
             raise StorageError(text) from error
-
-
-def successor(key: bytes) -> bytes:
-    """Return the lowest key after `key`."""
-    return key + b"\0"

@@ -28,7 +28,8 @@ from typing import Final
 
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.storage.backend import RECOVERY_HINT, StorageSpace, disk_space, os_errors
-from raftify.storage.key_value.checked import CheckedStore, successor
+from raftify.storage.key_value.checked import CheckedStore
+from raftify.storage.key_value.cursor import successor
 from raftify.storage.key_value.interface import Backend, Item
 from raftify.storage.key_value.last_synced import LastSynced
 from raftify.storage.key_value.transaction import (

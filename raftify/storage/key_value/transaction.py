@@ -1,4 +1,4 @@
-"""Transactions and cursors like those of LMDB, for a store that has neither.
+"""Transactions like those of LMDB, for a store that has none.
 
 A transaction reads the store through an *overlay*: a dictionary whose keys hide those of the store.
 The value None means that the key does not exist. For example, a transaction deletes block 9. The
@@ -11,11 +11,13 @@ with "m". `meta` is small, and is completely in the overlay. So an append reads 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, Self
+from functools import partial
+from typing import Final
 
-from raftify.storage.key_value.checked import CheckedStore, successor
+from raftify.storage.key_value.checked import CheckedStore
+from raftify.storage.key_value.cursor import SearchingCursor, successor
 from raftify.storage.key_value.interface import Item
 
 LOG_PREFIX: Final = b"l"
@@ -59,17 +61,17 @@ class KeyValueTransaction:
         return self._id
 
     def get(self, key: bytes, *, db: bytes) -> bytes | None:
-        item = self.find(db + key, successor(db + key))
+        item = self._find(db, key, successor(key))
         return None if item is None else item[1]
 
     def put(self, key: bytes, value: bytes, *, append: bool = False, db: bytes) -> bool:
         old = None if append else self.get(key, db=db)
-        self.change(db, key, old, value)
+        self._change(db, key, old, value)
         return True
 
     def delete(self, key: bytes, *, db: bytes) -> bool:
         old = self.get(key, db=db)
-        self.change(db, key, old, None)
+        self._change(db, key, old, None)
         return old is not None
 
     def drop(self, db: bytes, delete: bool = True) -> None:  # noqa: FBT001, FBT002 - LMDB's
@@ -83,10 +85,10 @@ class KeyValueTransaction:
         assert db == LOG_PREFIX
         return {"entries": self._block_count}
 
-    def cursor(self, db: bytes) -> _Cursor:
-        return _Cursor(self, db)
+    def cursor(self, db: bytes) -> SearchingCursor:
+        return SearchingCursor(partial(self._find, db), partial(self._change, db, new=None))
 
-    def change(self, db: bytes, key: bytes, old: bytes | None, new: bytes | None) -> None:
+    def _change(self, db: bytes, key: bytes, old: bytes | None, new: bytes | None) -> None:
         """Replace the current value `old` of a key by `new`."""
         self._overlay[db + key] = new
         self.changes[db + key] = new
@@ -95,10 +97,11 @@ class KeyValueTransaction:
             self._block_count += (new is not None) - (old is not None)
             self._log_bytes += len(new or b"") - len(old or b"")
 
-    def find(self, low: bytes, high: bytes, *, is_last: bool = False) -> Item | None:
-        """Return the first or the last item in `[low, high)`, a range within one database."""
+    def _find(self, db: bytes, low: bytes, high: bytes, *, is_last: bool = False) -> Item | None:
+        """Return the first item of `db` with a key in `[low, high)`, or the last one."""
+        low, high = db + low, db + high
         found = self._overlay_items(low, high)
-        while low.startswith(LOG_PREFIX) and not self.is_log_dropped and low < high:
+        while db == LOG_PREFIX and not self.is_log_dropped and low < high:
             item = self._store.find(low, high, is_last=is_last)
             if item is None:
                 break
@@ -108,60 +111,11 @@ class KeyValueTransaction:
                 break
             # The overlay hides this item, so continue the search behind it.
             low, high = (low, key) if is_last else (successor(key), high)
-        return max(found, default=None) if is_last else min(found, default=None)
+        if not found:
+            return None
+        key, value = max(found) if is_last else min(found)
+        return key.removeprefix(db), value
 
     def _overlay_items(self, low: bytes, high: bytes) -> list[Item]:
         items = self._overlay.items()
         return [(key, value) for key, value in items if value is not None and low <= key < high]
-
-
-class _Cursor:
-    """A `Cursor` over the keys with the prefix `db`. It returns them without the prefix."""
-
-    def __init__(self, transaction: KeyValueTransaction, db: bytes) -> None:
-        self._txn = transaction
-        self._db = db
-        self._item = (b"", b"")
-
-    def first(self) -> bool:
-        return self.set_range(b"")
-
-    def last(self) -> bool:
-        return self._move(self._txn.find(self._db, END_KEYS[self._db], is_last=True))
-
-    def next(self) -> bool:
-        return self.set_range(successor(self.key()))
-
-    def prev(self) -> bool:
-        return self._move(self._txn.find(self._db, self._db + self.key(), is_last=True))
-
-    def set_range(self, key: bytes, /) -> bool:
-        return self._move(self._txn.find(self._db + key, END_KEYS[self._db]))
-
-    def key(self) -> bytes:
-        return self._item[0]
-
-    def item(self) -> Item:
-        return self._item
-
-    def delete(self) -> bool:
-        key, value = self._item
-        self._txn.change(self._db, key, value, None)
-        self.next()
-        return True
-
-    def _move(self, item: Item | None) -> bool:
-        key, value = item or (b"", b"")
-        self._item = (key.removeprefix(self._db), value)
-        return item is not None
-
-    def __iter__(self) -> Iterator[Item]:
-        while self.key():
-            yield self._item
-            self.next()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *args: object) -> None:
-        """Do nothing, because a cursor has no resources."""

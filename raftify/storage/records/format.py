@@ -96,7 +96,7 @@ _STATE = struct.Struct("<8Q2I")
 _TAIL_MARK = struct.Struct("<Q?")
 
 pack_key = _KEY.pack
-#: Sorts after every key of `log`.
+#: Sorts after every key.
 END_KEY: Final = b"\xff" * (_KEY.size + 1)
 
 

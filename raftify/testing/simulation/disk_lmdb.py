@@ -15,10 +15,11 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 
 from raftify.errors import StorageError, StorageFull
 from raftify.storage.backend import FULL_ERRORS
+from raftify.storage.key_value.cursor import SearchingCursor
 from raftify.storage.records.format import LOG_DB, META_DB
 from raftify.testing.simulation.disk_files import DiskHandle
 
@@ -40,6 +41,14 @@ class StoredTable:
         self.size_bytes = 0
         #: The number of calls of `put`.
         self.changes = 0
+
+    def find(self, low: bytes, high: bytes, *, is_last: bool = False) -> tuple[bytes, bytes] | None:
+        """Return the first record with a key in `[low, high)`, or the last one."""
+        start, end = bisect_left(self.keys, low), bisect_left(self.keys, high)
+        if start >= end:
+            return None
+        key = self.keys[end - 1 if is_last else start]
+        return key, self.values[key]
 
     def put(self, key: bytes, value: bytes | None) -> bytes | None:
         """Store `value`, or remove the record if `value` is None. Return the previous value."""
@@ -279,8 +288,8 @@ class SimulatedTransaction:
         for key in [*reversed(db.keys)]:
             self.change(db, key, None)
 
-    def cursor(self, db: StoredTable) -> SimulatedCursor:
-        return SimulatedCursor(self, db)
+    def cursor(self, db: StoredTable) -> SearchingCursor:
+        return SearchingCursor(db.find, lambda key, _value: self.change(db, key, None))
 
     def change(self, table: StoredTable, key: bytes, value: bytes | None) -> bytes | None:
         """Store `value`, or remove the record if it is None. Return the previous value."""
@@ -289,64 +298,3 @@ class SimulatedTransaction:
         before = table.put(key, value)
         self._changes.append(KeyChange(table, key, before))
         return before
-
-
-class SimulatedCursor:
-    """Implements `Cursor`. While it is used, only the cursor itself may change the table."""
-
-    __slots__ = ("_at", "_keys", "_table", "_txn")
-
-    def __init__(self, txn: SimulatedTransaction, table: StoredTable) -> None:
-        self._txn = txn
-        self._table = table
-        self._keys = table.keys
-        # Position in the table; -1 if the cursor has none, as before the first record.
-        self._at = -1
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *args: object) -> None:
-        pass
-
-    def _go(self, at: int) -> bool:
-        """Move to position `at`. Return False if there is no record."""
-        exists = 0 <= at < len(self._keys)
-        self._at = at if exists else -1
-        return exists
-
-    def first(self) -> bool:
-        return self._go(0)
-
-    def last(self) -> bool:
-        return self._go(len(self._keys) - 1)
-
-    def next(self) -> bool:
-        return self._go(self._at + 1)
-
-    def prev(self) -> bool:
-        return self._go(self._at - 1) if self._at >= 0 else self.last()
-
-    def set_range(self, key: bytes, /) -> bool:
-        return self._go(bisect_left(self._keys, key))
-
-    def key(self) -> bytes:
-        return self._keys[self._at] if self._at >= 0 else b""
-
-    def item(self) -> tuple[bytes, bytes]:
-        key = self.key()
-        return key, self._table.values[key] if key else b""
-
-    def delete(self) -> bool:
-        if self._at < 0:
-            return False
-        at = self._at
-        self._txn.change(self._table, self._keys[at], None)
-        self._go(at)
-        return True
-
-    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
-        exists = self._at >= 0 or self.first()
-        while exists:
-            yield self.item()
-            exists = self.next()
