@@ -43,6 +43,8 @@ class StoreIdentity:
 class WriteBatch:
     """The changes that `StableStorage.write` makes in one atomic transaction.
 
+    Provisional: a minor release can change this class.
+
     A batch holds the data of one Ready or of several consecutive ones. Its parts take effect in
     the order of the fields.
     """
@@ -68,6 +70,9 @@ class WriteBatch:
 
 class StableStorage(ABC):
     """Durable storage for the log, hard state, membership and latest snapshot of one node.
+
+    Provisional: a minor release can change this class. For another database, implement
+    `KeyValueStore`.
 
     It is also the `Storage` that the Raft core reads from. A new store is empty and rejects
     changes until `initialize` was called. The data of the state machine in a snapshot can be large,

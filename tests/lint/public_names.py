@@ -1,6 +1,6 @@
 """Reads public_names.txt, the list of all public names, and finds the names in code and pages.
 
-Each paragraph of the file has the name of a module, and then its names. The stable modules come
+Each paragraph of the file has the name of a module, and then its names. The stable names come
 first. The provisional ones follow after the line PROVISIONAL.
 """
 
@@ -26,7 +26,10 @@ def parse(text: str) -> dict[str, set[str]]:
 _TEXT = Path(__file__).with_suffix(".txt").read_text()
 STABLE, PROVISIONAL = map(parse, _TEXT.split("\n\nPROVISIONAL\n\n"))
 #: The names that each public module exports.
-PUBLIC = STABLE | PROVISIONAL
+PUBLIC = {
+    module: STABLE.get(module, set()) | PROVISIONAL.get(module, set())
+    for module in STABLE | PROVISIONAL
+}
 
 
 def exported(module: str) -> set[str]:

@@ -36,15 +36,23 @@ class StorageSuite(
     LifetimeCases,
     ReaderCases,
 ):
-    """Tests the contract of `StableStorage` while a store is open."""
+    """Tests the contract of `StableStorage` while a store is open.
+
+    Provisional: a minor release can change this class.
+    """
 
 
 class DurableStorageSuite(ReopeningCases, StorageSuite):
-    """Also tests that all data is still there after a store was closed and reopened."""
+    """Also tests that all data is still there after a store was closed and reopened.
+
+    Provisional: a minor release can change this class.
+    """
 
 
 class CrashSafeStorageSuite(CrashCases, DurableStorageSuite):
     """Also tests that completed writes survive when the process is killed.
+
+    Provisional: a minor release can change this class.
 
     Other processes import the class and call `open`. So the class must be at the top level of its
     module, and `open` must not depend on fixtures or on variables that a test has set.
