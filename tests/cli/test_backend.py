@@ -20,6 +20,8 @@ from tests.cli.log_directories import (
     create_survivor,
     open_storage,
 )
+from tests.support.cli_process import CliProcess
+from tests.support.ports import free_address
 
 Capture = pytest.CaptureFixture[str]
 COMMANDS = ["describe logs", "describe metadata", "verify", "recover --last-entry"]
@@ -71,3 +73,15 @@ def test_a_reader_and_a_node_exclude_each_other(sqlite: Path) -> None:
         LogReader.open(sqlite, SqliteStore)
     with LogReader.open(sqlite, SqliteStore), pytest.raises(StorageLocked):
         open_storage(sqlite, create_in_sqlite)
+
+
+@pytest.mark.slow
+@pytest.mark.real
+async def test_serve_refuses_a_wrong_backend(sqlite: Path, lmdb: Path) -> None:
+    own = free_address()
+    serve = ["serve", "tests.support.machines:Tally", f"--address={own}", f"--cluster={own}"]
+    for arguments in ([f"--data-dir={sqlite}"], [f"--data-dir={lmdb}", SQLITE]):
+        async with CliProcess() as cli:
+            code, _, err = await cli.run(*serve, *arguments)
+        assert code == EXIT_USAGE
+        assert "--backend" in err

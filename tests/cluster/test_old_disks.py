@@ -512,5 +512,5 @@ def test_a_copy_with_a_log_conflict_is_not_set_aside(tmp_path: Path) -> None:
     storage.close()
     copy = shutil.copytree(tmp_path / "data", tmp_path / "copy")
     with pytest.raises(CommittedLogConflict):
-        open_storage(copy, "lmdb", Config(), logging.getLogger(), rejoin=False).close()
+        open_storage(copy, None, Config(), logging.getLogger(), rejoin=False).close()
     assert not (copy / "old-1").exists()

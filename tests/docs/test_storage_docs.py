@@ -26,11 +26,16 @@ def snippets(page: str) -> list[str]:
     return found
 
 
-def test_the_example_of_a_conformance_suite_passes(tmp_path: Path) -> None:
+@pytest.mark.real
+def test_the_example_of_a_conformance_suite_passes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It takes too long for the test of all pages."""
-    [code] = [code for code in snippets("extending.md") if "CrashSafeStorageSuite" in code]
-    (file := tmp_path / "test_my_storage.py").write_text(code)
-    results = run_suites(tmp_path, file)
+    for name in ("log_store.py", "test_log_store.py"):
+        [code] = [code for code in snippets("extending.md") if code.startswith(f"# {name}")]
+        (tmp_path / name).write_text(code)
+    monkeypatch.syspath_prepend(tmp_path)
+    results = run_suites(tmp_path, tmp_path / "test_log_store.py")
     assert results.failed == {}
     assert sum(results.passed.values()) > 10
 

@@ -57,7 +57,9 @@ class CheckedStore:
         self.name = type(self._store).__name__
         store: object = self._store
         if not isinstance(store, KeyValueStore):
-            raise ConfigError(f"the backend returned a {self.name}: derive it from KeyValueStore")
+            raise ConfigError(
+                f"{self.name} is no KeyValueStore: derive the backend from that class"
+            )
         for method in sorted(KeyValueStore.__abstractmethods__):
             if inspect.iscoroutinefunction(getattr(store, method)):
                 raise ConfigError(

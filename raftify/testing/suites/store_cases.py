@@ -12,7 +12,6 @@ import pytest
 
 from raftify.config import Config
 from raftify.storage import KeyValueStorage, KeyValueStore, StableStorage
-from raftify.storage.key_value.interface import Backend
 from raftify.testing.suites.log_cases import Cases
 
 #: In bytewise order. A comparison as text, as signed bytes or by length gives another order.
@@ -22,16 +21,17 @@ _KEYS: Final = (b"A", b"a", b"a\0", b"a\0\xff", b"a ", b"a\x7f", b"a\x80", b"b",
 class StoreCases(Cases):
     """Calls the store directly, and opens the log in it for the other tests."""
 
-    backend: ClassVar[Backend]
+    #: A subclass of `KeyValueStore`. Its constructor takes a directory.
+    backend: ClassVar[type]
 
     def open(self, directory: Path) -> StableStorage:
         # With the cache, few reads would reach the store.
-        return KeyValueStorage.create(type(self).backend, directory, Config(entry_cache_bytes=0))
+        return KeyValueStorage.create(self.backend, directory, Config(entry_cache_bytes=0))
 
     @pytest.fixture
     def store(self, tmp_path: Path) -> Iterator[KeyValueStore]:
         """An empty store."""
-        with closing(type(self).backend(tmp_path)) as store:
+        with closing(self.backend(tmp_path)) as store:
             yield store
 
     def test_store_returns_keys_in_bytewise_order(self, store: KeyValueStore) -> None:

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -21,7 +22,7 @@ from raftify.errors import ConfigError, StorageCorrupted, StorageError, StorageF
 from raftify.storage import WriteBatch
 from raftify.storage.key_value.interface import Backend
 from raftify.storage.records.directory import set_aside_log, take_back_log
-from tests.storage.making import IDENTITY, MEMBERS, make_entries
+from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.support.storage.small_disk import small_disk
 
 CONFLICT = WriteBatch(entries=make_entries(6, 13, term=2), hard_state=HardState(2, 2, 1))
@@ -62,6 +63,19 @@ def test_a_reader_gets_the_old_entries_during_a_write(tmp_path: Path) -> None:
             storage.write(CONFLICT)
         assert seen == make_entries(2, 11)
         assert storage.entries(6, 13) == CONFLICT.entries
+
+
+def test_readers_wait_for_a_write_that_deletes_the_whole_log(tmp_path: Path) -> None:
+    """The old entries are not in memory then, so a reader would report them as missing."""
+    syncs: list[Callable[[], object]] = []
+    could_read = []
+    with closing(filled(tmp_path, partial(SyncingStore, syncs))) as storage:
+        environment: Any = storage._env
+        try_lock = partial(environment._store.read_lock.acquire, blocking=False)
+        with ThreadPoolExecutor(1) as reader:
+            syncs.append(lambda: could_read.append(reader.submit(try_lock).result()))
+            storage.write(WriteBatch(snapshot=make_snapshot(storage, 20, 2)))
+        assert could_read == [False]
 
 
 def test_a_failed_write_stays_invisible_and_ends_all_writes(tmp_path: Path) -> None:
