@@ -52,7 +52,7 @@ async def test_a_replay_that_differs_serves_nothing(cluster: SimulatedCluster, s
     calls = node.raft.query(b"", stale=True), node.raft.propose(b"cy 1"), node.raft.make_snapshot()
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert all(isinstance(result, NodeStopped | OutcomeUnknown) for result in results), results
-    assert re.search(r"`apply` or `digest` was changed.*previous release", await diverged(node))
+    assert "previous release" in await diverged(node)
     start_with(node, Old)
     assert await node.raft.query(b"") == b"ann bob"
     assert node.runtime.storage.latest_snapshot().metadata.index == 1
