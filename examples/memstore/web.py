@@ -60,9 +60,9 @@ def http_status(error: errors.RaftifyError) -> HTTPStatus:
             return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
         case errors.RejectEntry() | errors.ConfChangeRejected():
             return HTTPStatus.CONFLICT
-        case errors.OutcomeUnknown() | errors.NodeStopped():  # the request may still take effect
+        case errors.OutcomeUnknown():  # the request may still take effect
             return HTTPStatus.GATEWAY_TIMEOUT
-        case errors.Rejected():  # the request had no effect
+        case errors.Rejected() | errors.NodeStopped():  # the request had no effect
             return HTTPStatus.SERVICE_UNAVAILABLE
         case _:
             return HTTPStatus.INTERNAL_SERVER_ERROR

@@ -20,7 +20,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any, Self
 
-from raftify.errors import OutcomeUnknown, RaftifyError, Rejected
+from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError, Rejected
 
 #: Exit code of a child whose parent has exited.
 EXIT_ORPHANED = 3
@@ -237,7 +237,7 @@ async def _execute(number: int, handler: Handler, arguments: list[Any]) -> None:
         failure = {
             "kind": type(error).__name__,
             "message": str(error),
-            "rejected": isinstance(error, Rejected),
+            "rejected": isinstance(error, Rejected | NodeStopped),
             "outcome_unknown": isinstance(error, OutcomeUnknown),
         }
         _write_result(number, None, failure)

@@ -35,7 +35,7 @@ _STATUS: Final[tuple[tuple[type[RaftifyError], HTTPStatus], ...]] = (
     (OutcomeUnknown, HTTPStatus.GATEWAY_TIMEOUT),
     # The request had no effect. The client can retry.
     (Rejected, HTTPStatus.SERVICE_UNAVAILABLE),
-    (NodeStopped, HTTPStatus.GATEWAY_TIMEOUT),  # the request may have taken effect
+    (NodeStopped, HTTPStatus.SERVICE_UNAVAILABLE),
     (PeerUnreachable, HTTPStatus.SERVICE_UNAVAILABLE),
     (SnapshotTemporarilyUnavailable, HTTPStatus.SERVICE_UNAVAILABLE),
     (RaftifyError, HTTPStatus.INTERNAL_SERVER_ERROR),

@@ -35,7 +35,7 @@ from raftify.errors import (
     PendingConfChange,
 )
 from raftify.errors.arguments import check_bool, seconds
-from raftify.errors.effects import EarlierEffect
+from raftify.errors.effects import EarlierEffect, write_in_progress
 from raftify.errors.timeouts import naming_timeout
 from raftify.node.state import NodeState
 from raftify.peers import ClusterJoinTicket, Peer
@@ -68,11 +68,12 @@ async def join(
     request = asyncio.create_task(_add_nodes(node, tickets, own, deadline))
     request.add_done_callback(lambda _: state.notify())
     try:
-        await state.wait_forever_until(request.done)
+        with write_in_progress():
+            await state.wait_forever_until(request.done)
     finally:
         await settle(request)
     request.result()
-    with naming_timeout(timeout):
+    with write_in_progress(), naming_timeout(timeout):
         await state.wait_until(
             lambda: state.membership.is_member(state.node_id),
             timeout=deadline.remaining(),
@@ -171,7 +172,8 @@ async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
     # `pending_leave_calls` is not decremented: even if the rest of this call fails, the removal was
     # requested, so it is not an error when the node stops because of it.
     if not force:
-        await _wait_for_confirmation(node, deadline)
+        with write_in_progress():
+            await _wait_for_confirmation(node, deadline)
     await node.quit(handover=False)
 
 
@@ -193,7 +195,7 @@ async def _remove_self(
         except (OutcomeUnknown, PendingConfChange, NoLeader) as error:
             if isinstance(error, OutcomeUnknown):
                 earlier.done = f"an earlier attempt may have removed node {node_id}"
-            if node.state.membership.was_removed(node_id):
+            if node.state.membership.was_removed(node_id) or node.state.removal_confirmed:
                 # Do not repeat the request: a removed node may not learn of a new leader.
                 return
             # Repeating the request is safe: removing a node again has no effect.

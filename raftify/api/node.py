@@ -17,9 +17,10 @@ not use it directly, but through `Raft`.
 Example: the program calls `quit` on the leader. The node tries to transfer its leadership, waits
 for the results of the writes that it has forwarded and of the proposals in its log, and finishes
 the queued writes to that log. It fails the other proposals with NotLeader, so that their callers
-try another node. It fails the remaining requests with NodeStopped, and stops its transport. The
-applier gets some time for the committed entries, and `StopSnapshot` saves the state unless the
-state machine has its own files. Then the node closes the storage, and `run` returns.
+try another node. The remaining writes get OutcomeUnknown, and the other requests NodeStopped. The
+node then stops its transport. The applier gets some time for the committed entries, and
+`StopSnapshot` saves the state unless the state machine has its own files. Then the node closes the
+storage, and `run` returns.
 
 If `apply` raises instead, the node omits the transfer, the wait for the writes and the snapshot,
 and `run` raises the StateMachineError. A rejection by the cluster, such as NodeRemoved, is raised

@@ -479,8 +479,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         most one election timeout. From this call on, the node accepts no leader transfer.
         The proposals that it has appended get their results, unless it applies no entry for an
         election timeout, or needs more than `Config.shutdown_timeout`. Clients and other members
-        send the proposals that it has not appended to another node. Other pending calls fail
-        with NodeStopped. The node then takes a snapshot for its next start, within the same limit.
+        send the proposals that it has not appended to another node. An interrupted write raises
+        OutcomeUnknown. Other pending calls had no effect, and raise NodeStopped. The node then
+        takes a snapshot for its next start, within the same limit.
         Returns when the port, the threads and the storage are released. Cancelling this call does
         not prevent the stop.
 
@@ -515,7 +516,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             OutcomeUnknown: the removal may take effect. The node keeps running until then.
             DeadlineExceeded: the node was removed, but a majority has not confirmed it within
                 `timeout`. The node keeps running until then, and `run` returns without an error.
-            NodeStopped: the node stopped for another reason.
+            NodeStopped: the node stopped before it requested the removal.
         """
         await join_leave.leave(self._node, timeout=timeout, force=force)
 
@@ -578,7 +579,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             PermissionDenied: TLS separates roles, so a new node can add only itself.
             ConfigError: `tickets` is not a list of tickets.
             JoinRejected: a ticket is for another cluster or node, or its id was removed.
-            NodeStopped: this node stopped; the message has the cause.
+            NodeStopped: this node stopped before it sent the request; the message has the cause.
             NoLeader: no leader accepted the change within `timeout` seconds.
             OutcomeUnknown: the nodes may have been added, possibly only as learners.
         """
@@ -658,9 +659,10 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             RejectEntry: `apply` rejected the entry.
             UnsupportedCommand: a member's `entry_type` cannot decode it. Nothing was appended.
             ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
-            OutcomeUnknown (also as DeadlineExceeded): the entry may or may not take effect.
+            OutcomeUnknown (also as DeadlineExceeded): the entry may or may not take effect. If a
+                stop has interrupted the call, the `__cause__` is NodeStopped.
             LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
-            NodeStopped: this node stopped.
+            NodeStopped: this node is not running. Nothing was appended.
         """
         if isinstance(data, AbstractLogEntry):
             call = self.propose(
@@ -969,7 +971,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             request,
             timeout=timeout,
             what=what,
-            repeatable=repeatable,
             wait_for_apply=not repeatable,  # the repeatable requests only read
         )
 

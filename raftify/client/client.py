@@ -50,7 +50,6 @@ from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
-    NodeStopped,
     OutcomeUnknown,
     PeerRejected,
     PeerUnreachable,
@@ -470,7 +469,7 @@ class RaftServiceClient(MembershipChanges):
         async def request(node: RemoteNode, remaining: float) -> ClusterJoinTicket:
             try:
                 return await node.request_id(address, identity, timeout=remaining)
-            except (OutcomeUnknown, NodeStopped):
+            except OutcomeUnknown:
                 earlier.done = "an earlier attempt may have reserved an id"
                 raise
 

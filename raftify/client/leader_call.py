@@ -33,7 +33,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, NoReturn, TypeVar
+from typing import Final, TypeVar
 
 from raftify.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.concurrency.backoff import MAX_DELAY, Backoff
@@ -49,6 +49,7 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import IN_TIME
 from raftify.errors.timeouts import has_used_timeout, name_timeout, timed_out
 from raftify.transport.interface import RemoteNode
@@ -64,6 +65,9 @@ _SILENT_SHARE: Final = 0.25
 T = TypeVar("T")
 #: Sends a request to a node, with the remaining time in seconds.
 NodeRequest = Callable[[RemoteNode, float], Awaitable[T]]
+#: A client waits until an overloaded leader has capacity. After the other two errors, another
+#: address may accept the request.
+_REPEATED_BY_CLIENTS: Final = (Overloaded, PeerRejected, NodeStopped)
 
 
 class LeaderCall:
@@ -135,18 +139,16 @@ class LeaderCall:
         """Wait until the next attempt after `error` from `address`, or raise the error."""
         endpoints = self._endpoints
         self._last_error = name_timeout(error, self._timeout)
-        is_unknown = isinstance(error, OutcomeUnknown | NodeStopped)
-        # The client waits until an overloaded leader has capacity. After any PeerRejected, another
-        # address may still accept the client.
-        if not (is_unknown or is_retryable(error) or isinstance(error, Overloaded | PeerRejected)):
+        is_unknown = isinstance(error, OutcomeUnknown)
+        if not (is_unknown or is_retryable(error) or isinstance(error, _REPEATED_BY_CLIENTS)):
             raise error  # it concerns only this request, so the tracker does not record it
         endpoints.record_failed_request(address, error)
+        if isinstance(error, NodeStopped) or error.reason is ErrorReason.NODE_STOPPED:
+            endpoints.mark_stopping(address)
         if is_unknown:
-            if isinstance(error, NodeStopped):
-                endpoints.mark_stopping(address)
             if not self._repeatable:
                 endpoints.forget_leader(address)
-                raise_outcome_unknown(error, address)
+                raise error
             if has_used_timeout(error, self._time_left()):
                 endpoints.forget_leader(address)
                 raise self._deadline_error() from error
@@ -198,19 +200,9 @@ class LeaderCall:
         match self._last_error:
             case Overloaded() | LeaderTransferring() as error:
                 return type(error)(f"{error} (still so after {self._timeout:g} s of retries)")
-            case OutcomeUnknown() | NodeStopped():
+            case OutcomeUnknown():
                 return timed_out("no response", self._timeout, f": {answers}")
             case _:
                 return name_timeout(
                     NoLeader(f"found no leader {IN_TIME}: {answers}"), self._timeout
                 )
-
-
-def raise_outcome_unknown(error: RaftifyError, address: str) -> NoReturn:
-    """Raise `error` as OutcomeUnknown: the node may have stopped while it processed the request."""
-    if isinstance(error, OutcomeUnknown):
-        raise error
-    raise OutcomeUnknown(
-        f"the node at {address} stopped while it processed the request, which may still take "
-        f"effect: {error}"
-    ) from error

@@ -24,8 +24,8 @@ Invariants:
 - After an attempt with an unknown outcome, a rejection of a later attempt does not end the call,
   because the earlier attempt may have had an effect. RejectEntry does: it is the request's result.
 - The repetitions end without a result at the deadline, after `max_attempts`, after a
-  TransportError, or if the cluster reports that the session or the result no longer exists. The
-  error is then an OutcomeUnknown.
+  TransportError or NodeStopped, or if the cluster reports that the session or the result no longer
+  exists. The error is then an OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
     LocalApplyPending,
+    NodeStopped,
     NoLeader,
     OutcomeUnknown,
     RaftifyError,
@@ -53,6 +54,7 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import seconds
 from raftify.errors.debuggers import has_debugged_within
+from raftify.errors.effects import interrupted_by
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import has_used_timeout, name_timeout, without_timeout
 from raftify.sessions import OPEN_ENTRY
@@ -134,7 +136,8 @@ class Session:
                 attempt may have taken effect.
             OutcomeUnknown: also if the entry was applied, but the response was lost, and the
                 result was too large to be stored. The message then says that the request has run.
-            RaftifyError: as for `Raft.propose`. After `Rejected`, no attempt had an effect.
+            RaftifyError: as for `Raft.propose`. After `Rejected` and `NodeStopped`, no attempt had
+                an effect.
         """
         if isinstance(data, AbstractLogEntry):
             return await decoded(data, self.propose(payload(data), timeout=timeout))
@@ -213,6 +216,8 @@ class Session:
                     raise  # each further attempt would get this answer, too
                 last_error = error  # a rejection says nothing about the earlier attempts
                 attempts += isinstance(error, OutcomeUnknown)
+            except NodeStopped as error:
+                raise interrupted_by(error) from error
             except TransportError as error:
                 raise OutcomeUnknown(
                     f"the request cannot be repeated, and may still take effect: {error}"
@@ -253,7 +258,8 @@ class Session:
             refusal = error
             raise
         except (OutcomeUnknown, LocalApplyPending) as error:
-            if isinstance(error.__cause__, Upgrading):  # the answer to the last repetition
+            # The answer to the last repetition. The request itself was not sent.
+            if isinstance(error.__cause__, Upgrading | NodeStopped):
                 raise error.__cause__ from None
             # The message of LocalApplyPending would say that the call was successful.
             cause = error.__cause__ if isinstance(error, LocalApplyPending) else None

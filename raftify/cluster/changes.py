@@ -33,8 +33,9 @@ Invariants:
   change between them.
 - Outside a joint configuration, a configuration change without an effect appends no entry, so a
   caller can repeat a change.
-- Step 1 is not undone if a later step fails or times out. So each later `Rejected`, which would
-  promise that the call had no effect, reaches the caller as OutcomeUnknown.
+- Step 1 is not undone if a later step fails or times out. So each later `Rejected` or
+  `NodeStopped`, which would promise that the call had no effect, reaches the caller as
+  OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -68,6 +69,7 @@ from raftify.errors import (
     Rejected,
     is_retryable,
 )
+from raftify.errors.effects import write_in_progress
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import timed_out
 from raftify.node.context import NodeContext
@@ -142,7 +144,8 @@ class MembershipChanger:
                     )
                 check_active_quorum(change, membership, self._is_inactive)
                 await self.execute_change(learners, timeout=timeout, force=False)
-                return await self._complete(change, learners, deadline)
+                with write_in_progress():
+                    return await self._complete(change, learners, deadline)
         return await self.execute_change(
             change, timeout=deadline.remaining(), force=force, if_index=if_index
         )
@@ -209,9 +212,10 @@ class MembershipChanger:
                 self._check_conf_change(change, committed)
             await self._removal.transfer_leadership(change, before, timeout=deadline.remaining())
         after = await self._executor.submit(propose, deadline.remaining())
-        await self._removal.wait_until_quorum_persisted(
-            after, timeout=deadline.remaining(), force=force
-        )
+        with write_in_progress():
+            await self._removal.wait_until_quorum_persisted(
+                after, timeout=deadline.remaining(), force=force
+            )
         return after
 
     async def _wait_for_learners(self, change: ConfChangeV2, index: int, timeout: float) -> None:

@@ -31,6 +31,7 @@ from raftify.cluster.discovery import Discovery
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Snapshot
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected
+from raftify.errors.effects import write_in_progress
 from raftify.node.state import NodeState
 from raftify.peers import MAX_FEATURE_LEVEL, InitialRole, Membership, Peer, Peers
 from raftify.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
@@ -126,11 +127,12 @@ async def initialize(
             # A leader or a concurrent call may have created the same cluster after the check.
             if not _is_same_cluster(state, peers, first.cluster_uid):
                 raise
-    await state.wait_until(
-        lambda: state.membership.is_member(state.node_id) and state.applied >= BOOTSTRAP_INDEX,
-        timeout=deadline.remaining(),
-        what="the write of the first membership",
-    )
+    with write_in_progress():
+        await state.wait_until(
+            lambda: state.membership.is_member(state.node_id) and state.applied >= BOOTSTRAP_INDEX,
+            timeout=deadline.remaining(),
+            what="the write of the first membership",
+        )
     return state.membership
 
 

@@ -24,6 +24,8 @@ class ErrorReason(StrEnum):
     #: OutcomeUnknown: a leader has added the new voters of a change as learners, and could not
     #: execute the rest. The caller sends the change again, usually to the next leader.
     CHANGE_INTERRUPTED = "change interrupted"
+    #: OutcomeUnknown: the stop of a node has interrupted a write. The cause is NodeStopped.
+    NODE_STOPPED = "node stopped"
     #: UnsupportedCommand: an `Extension` has found no release that runs on a majority.
     MIXED_RELEASES = "mixed releases"
     #: PeerRejected: the node runs another program than the client requires.

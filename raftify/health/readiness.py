@@ -143,7 +143,6 @@ class Readiness:
             _commit_index,
             timeout=_MAX_SILENCE * self._election_timeout,
             what="the health check",
-            repeatable=True,
         )
 
 

@@ -186,7 +186,6 @@ class BackupSource:
                 lambda leader, remaining: leader.read_index(timeout=remaining),
                 timeout=deadline.remaining(),
                 what="the backup",
-                repeatable=True,
             )
             await state.wait_until(
                 self._has_identity, timeout=deadline.remaining(), what="the id of the new cluster"

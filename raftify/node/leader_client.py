@@ -24,8 +24,7 @@ Invariants:
 
 - A request is repeated after errors that say that it had no effect and may succeed later
   (`is_retryable`). Others reach the caller, also Overloaded.
-- If the remote leader has stopped meanwhile, only a `repeatable` request, such as a read, is sent
-  again. Others fail with OutcomeUnknown, because a write could run twice.
+- NodeStopped of a remote leader also says that the request had no effect, so it is repeated.
 - All attempts of a call share one deadline. If it passes between attempts, the error is NoLeader.
 """
 
@@ -82,6 +81,7 @@ class LeaderClient:
         self._writes: set[asyncio.Task[bytes]] = set()
         #: The node stops, and forwards no further call.
         self._is_finishing = False
+        self._is_closed = False
 
     async def call(
         self,
@@ -89,7 +89,6 @@ class LeaderClient:
         *,
         timeout: float,
         what: str,
-        repeatable: bool = False,
         wait_for_apply: bool = False,
         patience: float | None = None,
         last_error: Exception | None = None,
@@ -98,7 +97,6 @@ class LeaderClient:
 
         Args:
             what: names the request in error messages.
-            repeatable: the request may be sent again if the leader stopped while it processed it.
             wait_for_apply: if another node leads, wait until this node has applied the proposal or
                 the membership change, too.
             patience: for forwarded calls, the seconds to wait for a leader.
@@ -106,9 +104,9 @@ class LeaderClient:
 
         Raises:
             NoLeader: no leader accepted the request within `timeout` seconds. It had no effect.
-            OutcomeUnknown: the leader stopped before it responded.
+            OutcomeUnknown: the leader or this node stopped before the response.
             LocalApplyPending: the request took effect, but this node has not applied it in time.
-            NodeStopped: this node stopped.
+            NodeStopped: this node stopped. The request had no effect.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
@@ -117,15 +115,9 @@ class LeaderClient:
             leader = await self._get_leader(deadline, what, last_error, patience)
             try:
                 result = await send(leader, deadline - loop.time())
-            except NodeStopped as error:
-                if leader is self.local:
-                    raise
-                if not repeatable:
-                    raise _outcome_unknown(what, error) from error
-                last_error = error
             except RaftifyError as error:
-                if not is_retryable(error):
-                    name_timeout(error, timeout)
+                if not self._may_repeat(leader, error):
+                    name_timeout(self._with_own_stop(error), timeout)
                     raise
                 last_error = error
             else:
@@ -133,6 +125,16 @@ class LeaderClient:
                     await self._wait_for_apply(leader, result, deadline, what)
                 return result
             await self._wait_before_retry(deadline)
+
+    def _may_repeat(self, leader: NodeApi, error: BaseException) -> bool:
+        """Return True if the request had no effect at `leader`, and a later attempt can succeed."""
+        return is_retryable(error) or (isinstance(error, NodeStopped) and leader is not self.local)
+
+    def _with_own_stop(self, error: RaftifyError) -> RaftifyError:
+        """Return `error`. If this node's stop has closed the connection, set that as the cause."""
+        if self._is_closed and type(error) is OutcomeUnknown:
+            error.__cause__ = self._state.stopped_error()
+        return error
 
     async def _wait_for_apply(
         self, leader: NodeApi, result: object, deadline: float, what: str
@@ -185,7 +187,6 @@ class LeaderClient:
             lambda leader, remaining: leader.read_index(timeout=remaining),
             timeout=timeout,
             what="the read",
-            repeatable=True,
         )
 
     async def transfer_leader(self, to: int, *, timeout: float) -> int:
@@ -229,14 +230,12 @@ class LeaderClient:
         *,
         timeout: float,
         what: str,
-        repeatable: bool,
     ) -> T:
         """See `LeaderApi.forward`."""
         return await self.call(
             send,
             timeout=timeout,
             what=what,
-            repeatable=repeatable,
             patience=self._forward_patience,
         )
 
@@ -266,7 +265,7 @@ class LeaderClient:
         self, send: Callable[[NodeApi, float], Awaitable[bytes]], timeout: float, what: str
     ) -> asyncio.Future[bytes]:
         """Forward a write in a new task, and return the task. The node cancels it when it stops."""
-        forwarding = self.forward(send, timeout=timeout, what=what, repeatable=False)
+        forwarding = self.forward(send, timeout=timeout, what=what)
         task = asyncio.get_running_loop().create_task(forwarding)
         self._background.add(task)
         self._writes.add(task)
@@ -309,13 +308,11 @@ class LeaderClient:
             positions, pending, accepted = pending, [], list[int]()
             for i, future in zip(positions, futures, strict=True):
                 failure = future.exception()
-                if isinstance(failure, Exception) and is_retryable(failure):
+                if isinstance(failure, Exception) and self._may_repeat(leader, failure):
                     last_error = failure
                     pending.append(i)
-                elif isinstance(failure, NodeStopped) and leader is not self.local:
-                    results[i] = _outcome_unknown("the proposal", failure)
                 elif isinstance(failure, RaftifyError):
-                    results[i] = failure
+                    results[i] = self._with_own_stop(failure)
                 else:
                     results[i] = future.result()
                     accepted.append(i)
@@ -446,6 +443,7 @@ class LeaderClient:
             )
 
     async def close(self) -> None:
+        self._is_closed = True
         remotes, self._remotes = self._remotes, {}
         await asyncio.gather(*(remote.close() for remote in remotes.values()))
 
@@ -461,9 +459,3 @@ async def _wait_for_all(futures: Sequence[asyncio.Future[bytes]]) -> None:
         for future in futures:
             future.cancel()
         raise
-
-
-def _outcome_unknown(what: str, error: NodeStopped) -> OutcomeUnknown:
-    return OutcomeUnknown(
-        f"the leader stopped while it processed {what}, which may still take effect: {error}"
-    )

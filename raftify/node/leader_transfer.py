@@ -52,6 +52,7 @@ from raftify.concurrency.tasks import Deadline
 from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfChangeRejected, NotLeader, OutcomeUnknown, RaftifyError
+from raftify.errors.effects import write_in_progress
 from raftify.node.context import NodeContext
 from raftify.peers import label_of
 from raftify.wire.report import MemberHealth
@@ -256,7 +257,6 @@ class LeaderTransfer:
         self, choose: Callable[[], int], timeout: float, extra_timeouts: int = 0
     ) -> int:
         """Transfer leadership to the result of `choose`, which runs on the task of ReadyLoop."""
-        state = self._state
 
         def start(raw: RawNode, future: asyncio.Future[int], _deadline: float) -> None:
             to = choose()
@@ -266,6 +266,12 @@ class LeaderTransfer:
 
         deadline = Deadline(timeout)
         to = await self._executor.submit(start, timeout)
+        with write_in_progress():
+            return await self._wait_for_transfer(to, deadline)
+
+    async def _wait_for_transfer(self, to: int, deadline: Deadline) -> int:
+        """Return `to` when it leads. Abort the transfer if that voter is lost."""
+        state = self._state
         target = label_of(state.membership, to)
         was_connected = self._activity.is_reachable(to)
         why = "within one election timeout"

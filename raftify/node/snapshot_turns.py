@@ -251,7 +251,6 @@ class SnapshotTurns:
                 ),
                 timeout=self._timeout,
                 what="the request for a snapshot",
-                repeatable=True,
             )
         except NodeStopped:
             raise

@@ -48,7 +48,8 @@ from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.concurrency.stacks import walk_coroutine
 from raftify.core.types import INVALID_ID, Message, Role
-from raftify.errors import ConfigError, NodeStopped, NotLeader
+from raftify.errors import ConfigError, NodeStopped, NotLeader, OutcomeUnknown
+from raftify.errors.effects import interrupted_by
 from raftify.errors.timeouts import timed_out
 from raftify.node.call_records import CallRecords
 from raftify.peers import InitialRole, Membership, Peer, label_of, node_label
@@ -325,6 +326,10 @@ class NodeState:
         if self.failure is not None:
             return NodeStopped(f"{self.label} stopped because of: {self.failure}")
         return NodeStopped(f"{self.label} is {self.running}")
+
+    def interrupted_error(self) -> OutcomeUnknown:
+        """Return the error for a write that this node has begun, and cannot finish."""
+        return interrupted_by(self.stopped_error())
 
     def not_appended_error(self) -> NotLeader:
         """Return the error for a proposal that this node does not append, because it stops."""

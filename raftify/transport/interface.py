@@ -101,7 +101,7 @@ class NodeApi(Protocol):
     `ClientHandlers` implements it locally, and `RpcClient` remotely.
 
     `timeout` is in seconds and covers the whole call. Each call may raise NotLeader, NoLeader,
-    DeadlineExceeded, NodeStopped and, for a remote node, PeerUnreachable. After PeerUnreachable the
+    DeadlineExceeded, NodeStopped and, for a remote node, PeerUnreachable. After the last two, the
     request had no effect. Cancelling a call ends the waiting, not the request.
 
     The methods describe a node that does not forward. A remote member can pass a client's request
@@ -330,11 +330,10 @@ class LeaderApi(Protocol):
         *,
         timeout: float,
         what: str,
-        repeatable: bool,
     ) -> T:
         """Return the result of `send(leader, seconds_left)`. The leader may be this node.
 
-        The request is sent again only if it had no effect, or if it is `repeatable`.
+        The request is sent again only if it had no effect.
 
         Raises:
             NoLeader: this member found no leader within two elections. Another member may know a

@@ -42,9 +42,16 @@ from raftify.core.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from raftify.errors import MalformedMessage, NodeRemoved, NotLeader, PeerRejected, RaftifyError
+from raftify.errors import (
+    MalformedMessage,
+    NodeRemoved,
+    NodeStopped,
+    NotLeader,
+    PeerRejected,
+    RaftifyError,
+)
 from raftify.errors.names import ERROR_CLASSES
-from raftify.errors.reasons import decode_reason, encode_reason
+from raftify.errors.reasons import ErrorReason, decode_reason, encode_reason
 from raftify.errors.text import short_line
 from raftify.errors.timeouts import without_timeout
 from raftify.wire import eraftpb_pb2 as epb
@@ -403,7 +410,10 @@ def error_from_wire(wire: pb.Error) -> RaftifyError:
         error.acked_by_quorum = wire.acked_by_quorum
     if isinstance(error, PeerRejected) and wire.proof:
         error.proof = wire.proof
-    return error._with_reason(decode_reason(wire.reason))
+    reason = decode_reason(wire.reason)
+    if reason is ErrorReason.NODE_STOPPED:
+        error.__cause__ = NodeStopped("the node that processed the request has stopped")
+    return error._with_reason(reason)
 
 
 def encode_error(error: BaseException) -> bytes:

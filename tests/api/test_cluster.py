@@ -16,6 +16,7 @@ from raftify.errors import (
     JoinRejected,
     NodeStopped,
     NoLeader,
+    OutcomeUnknown,
     ProposalTooLarge,
     StateMachineError,
     StorageIdentityMismatch,
@@ -213,7 +214,7 @@ async def test_an_exception_in_apply_stops_the_node(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
         await node.raft.propose(b"fine")
-        with pytest.raises(NodeStopped, match="apply of Tally raised ValueError"):
+        with pytest.raises(OutcomeUnknown, match="apply of Tally raised ValueError"):
             await node.raft.propose(b"poison")
         with pytest.raises(StateMachineError, match="ValueError"):
             await node.task
@@ -315,9 +316,11 @@ async def test_quit_ends_all_pending_calls(tmp_path: Path) -> None:
         await asyncio.sleep(0)
         await cluster.stop(first_node)
         await first_node.raft.quit()
-        for task in (*waiting, reading):
-            with pytest.raises(NodeStopped):
+        for task in waiting:
+            with pytest.raises(OutcomeUnknown):
                 await task
+        with pytest.raises(NodeStopped):
+            await reading
 
 
 @pytest.mark.parametrize("timeout", [float("nan"), float("inf"), 0, -1, "5", True])

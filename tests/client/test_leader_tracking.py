@@ -28,6 +28,7 @@ from raftify.errors import (
     StateMachineError,
     TransportError,
 )
+from raftify.errors.effects import interrupted_by
 from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of, now
 
@@ -360,7 +361,7 @@ MUTATIONS: dict[str, Callable[[RaftServiceClient], object]] = {
     [
         OutcomeUnknown("?"),
         DeadlineExceeded("late"),
-        NodeStopped("node 1 is stopping"),
+        interrupted_by(NodeStopped("node 1 is stopping")),
     ],
     ids=lambda error: type(error).__name__,
 )
@@ -374,8 +375,7 @@ async def test_a_mutation_with_unknown_outcome_is_not_retried(
             cluster.nodes[1].script.append(error)
             with pytest.raises(OutcomeUnknown) as caught:
                 await MUTATIONS[operation](client)  # type: ignore[misc]  # all values are coroutines
-            if isinstance(error, OutcomeUnknown):
-                assert caught.value is error
+            assert caught.value is error
             assert cluster.calls(operation) == [1 + known, 0, 0]
 
 
@@ -399,7 +399,8 @@ async def test_a_stopping_leader_causes_only_one_unknown_outcome() -> None:
     cluster = FakeCluster()
     async with cluster.client() as client:
         await client.propose(b"1")
-        cluster.nodes[1].script.extend(NodeStopped("node 1 is stopping") for _ in range(100))
+        stop = NodeStopped("node 1 is stopping")
+        cluster.nodes[1].script.extend(interrupted_by(stop) for _ in range(100))
         asyncio.get_running_loop().call_later(0.5, cluster.elect, 2)
         with pytest.raises(OutcomeUnknown):
             await client.propose(b"2")
@@ -408,10 +409,20 @@ async def test_a_stopping_leader_causes_only_one_unknown_outcome() -> None:
 
 
 @virtual_time
+async def test_a_write_that_a_stopped_node_has_refused_goes_to_the_next_leader() -> None:
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        cluster.nodes[1].script.extend(NodeStopped("node 1 is stopping") for _ in range(100))
+        asyncio.get_running_loop().call_later(0.5, cluster.elect, 2)
+        await client.propose(b"1")
+        assert cluster.nodes[2].applied == [b"1"]
+
+
+@virtual_time
 async def test_a_restarted_leader_is_used_again() -> None:
     cluster = FakeCluster(1)
     async with cluster.client() as client:
-        cluster.nodes[1].script.append(NodeStopped("node 1 is stopping"))
+        cluster.nodes[1].script.append(interrupted_by(NodeStopped("node 1 is stopping")))
         with pytest.raises(OutcomeUnknown):
             await client.propose(b"1")
         await client.propose(b"2")

@@ -103,7 +103,7 @@ async def test_a_removed_id_from_a_member_without_a_leader_cannot_join(
     await stale.raft.read_index()  # otherwise it can be the first to answer, with another reason
     removed.start(ticket.reserved_id)
     if has_lost_its_disk:
-        with pytest.raises(NodeStopped, match="because of: node 5 was removed"):
+        with pytest.raises(OutcomeUnknown, match="because of: node 5 was removed"):
             await removed.raft.join_cluster([ticket])
     else:
         await removed.raft.join_cluster([ticket])  # its own log still lists it as a voter

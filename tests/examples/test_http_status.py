@@ -22,9 +22,7 @@ ALL_ERRORS = [
 def test_the_status_shows_whether_the_request_had_an_effect(kind: type[RaftifyError]) -> None:
     """Only errors with an unknown outcome have the status 504."""
     status = http_status(kind("message"))
-    assert (status is HTTPStatus.GATEWAY_TIMEOUT) == issubclass(
-        kind, OutcomeUnknown | errors.NodeStopped
-    )
+    assert (status is HTTPStatus.GATEWAY_TIMEOUT) == issubclass(kind, OutcomeUnknown)
     if issubclass(kind, errors.QueryFailed):
         assert status is HTTPStatus.INTERNAL_SERVER_ERROR
     elif issubclass(kind, Rejected):

@@ -23,6 +23,7 @@ from raftify import (
 )
 from raftify.errors import (
     NodeStopped,
+    OutcomeUnknown,
     QueryFailed,
     RejectEntry,
     StateMachineError,
@@ -149,7 +150,7 @@ async def test_a_method_that_cancels_its_task_fails_the_node(
     machine = type("Cancelling", (Tally,), {name: cancel_own_task})()
     raft = real_node(machine, tmp_path)
     running = asyncio.create_task(raft.run())
-    with suppress(NodeStopped):
+    with suppress(NodeStopped, OutcomeUnknown):
         await raft.propose(b"entry")
     with pytest.raises(NodeStopped) as failure:
         await running

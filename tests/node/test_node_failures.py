@@ -14,6 +14,7 @@ from raftify.errors import (
     DeadlineExceeded,
     InvariantViolation,
     NodeStopped,
+    OutcomeUnknown,
     Overloaded,
     StateMachineError,
     StorageCorrupted,
@@ -52,9 +53,10 @@ async def test_pending_calls_fail_when_the_node_stops(tmp_path: Path) -> None:
         asking = asyncio.create_task(node.raft.make_snapshot())
         await asyncio.sleep(0)
         await cluster.stop(node)
-        for task in (writing, asking):
-            with pytest.raises(NodeStopped):
-                await task
+        with pytest.raises(OutcomeUnknown):
+            await writing
+        with pytest.raises(NodeStopped):
+            await asking
         cluster.make_machine = Tally
         again = cluster.restart(node)
         await again.raft.read_index()

@@ -164,7 +164,7 @@ async def test_an_entry_without_a_quorum_delays_a_stop_by_one_election_timeout_a
     began = cluster.now
     await leader.stop(handover=False)
     assert cluster.now - began < 2 * cluster.config.election_timeout
-    with pytest.raises(NodeStopped):
+    with pytest.raises(OutcomeUnknown):
         await proposal
 
 

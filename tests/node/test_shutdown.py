@@ -107,7 +107,7 @@ async def test_repeated_cancellation_during_shutdown_releases_all_resources(
     with pytest.raises(asyncio.CancelledError):
         await node.outcome()
     assert node.released
-    with pytest.raises((NodeStopped, OutcomeUnknown)):
+    with pytest.raises(OutcomeUnknown):
         await proposal
     node.start()
     assert await node.raft.propose(b"y") == b"y:1"

@@ -280,7 +280,6 @@ class FakeService(FakeRemote):
         *,
         timeout: float,
         what: str,
-        repeatable: bool,
     ) -> T:
         """Do not forward the call: these nodes do not know each other."""
         return await send(self, timeout)

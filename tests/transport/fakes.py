@@ -179,7 +179,6 @@ class FakeNode:
         *,
         timeout: float,
         what: str,
-        repeatable: bool,
     ) -> T:
         """Process the call on this node. It does not check whether it leads."""
         return await send(self, timeout)

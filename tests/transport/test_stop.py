@@ -78,6 +78,7 @@ async def test_stopping_during_all_kinds_of_calls(
         outcomes = await asyncio.gather(*proposals, reading, return_exceptions=True)
     release.set()
     assert {type(o) for o in outcomes} <= {OutcomeUnknown, PeerUnreachable, NodeStopped}
+    assert not any(isinstance(outcome, NodeStopped) for outcome in outcomes[:-1])
     for future in held:
         future.cancel()
     for running in (one, two):
@@ -124,6 +125,17 @@ async def test_pending_calls_fail_with_node_stopped(machines: Machines) -> None:
     await one.transport.stop(grace=0)
     with pytest.raises(NodeStopped):
         await calling
+
+
+async def test_a_pending_write_fails_with_an_unknown_outcome(machines: Machines) -> None:
+    one, two = await machines.start(1), await machines.start(2)
+    reached = one.node.block("leave_joint")
+    calling = asyncio.ensure_future(two.transport.connect(one.address).leave_joint(timeout=60))
+    await reached.wait()
+    await one.transport.stop(grace=0)
+    with pytest.raises(OutcomeUnknown) as failure:
+        await calling
+    assert isinstance(failure.value.__cause__, NodeStopped)
 
 
 class _BlockedSink:

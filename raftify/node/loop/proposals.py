@@ -196,12 +196,13 @@ class RequestQueue:
         """Fail all pending requests. Called when the node stops.
 
         The queued proposals are not in the log. After NotLeader, their callers try another node.
+        The appended ones fail with OutcomeUnknown, and the reads with `make_error()`.
         """
         self._fail_queued(self._state.not_appended_error)
         for read, _ in self._new_reads:
             _fail(read, make_error())
         self._new_reads.clear()
-        self.proposals.fail_all(make_error)
+        self.proposals.fail_all(self._state.interrupted_error)
         self.reads.fail_all(make_error)
 
     def _fail_queued(self, make_error: Callable[[], RaftifyError]) -> None:
@@ -377,7 +378,7 @@ class RequestQueue:
             raise
         except Exception as error:
             # The node stops with this error. The futures are in no queue anymore, so
-            # `reject_pending` would not find them.
+            # `reject_pending` would not find them. No Ready follows, so the entries have no effect.
             for future in futures:
                 _fail(future, NodeStopped(f"the node stopped because of: {error}"))
             raise

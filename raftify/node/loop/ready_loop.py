@@ -317,7 +317,7 @@ class ReadyLoop:
         """Fail all pending requests. Called when the node stops."""
         self._broadcaster.close()
         self._requests.reject_pending(make_error)
-        self._conf_changes.fail_waiters(make_error)
+        self._conf_changes.fail_waiters(self._state.interrupted_error)
 
     # -- Readies ----------------------------------------------------------------------------
 

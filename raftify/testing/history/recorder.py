@@ -10,12 +10,12 @@ from types import TracebackType
 from typing import Any, Self, TextIO
 
 from raftify.concurrency.event_loop import monotonic
-from raftify.errors import PeerUnreachable, Rejected
+from raftify.errors import NodeStopped, PeerUnreachable, Rejected
 from raftify.errors.arguments import user_path
 from raftify.testing.history.history import History, Operation, Outcome, call_line, return_line
 
 #: Exceptions that guarantee that the operation had no effect and will not have one later.
-NO_EFFECT_ERRORS = (Rejected, PeerUnreachable)
+NO_EFFECT_ERRORS = (Rejected, PeerUnreachable, NodeStopped)
 
 
 class Recorder:

@@ -20,6 +20,7 @@ from raftify.errors import (
     PeerUnreachable,
     RaftifyError,
 )
+from raftify.errors.effects import interrupted_by
 from raftify.testing.simulation.network import (
     ConnectionBroken,
     Host,
@@ -281,7 +282,8 @@ class CallServer:
         except asyncio.CancelledError:
             if not self._closing:
                 raise
-            response = _ERROR + encode_error(NodeStopped("this node is stopping"))
+            stop = NodeStopped("this node is stopping")
+            response = _ERROR + encode_error(interrupted_by(stop) if rpc.is_mutation else stop)
         reply(response)
 
     async def close(self) -> None:

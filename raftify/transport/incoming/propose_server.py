@@ -38,6 +38,7 @@ from typing import Final
 
 from raftify.concurrency.tasks import settle
 from raftify.errors import NodeStopped, OutcomeUnknown, Overloaded, RaftifyError
+from raftify.errors.effects import interrupted_by
 from raftify.latency import Calls
 from raftify.sessions import with_owner
 from raftify.transport.connection.channel import max_payload_bytes
@@ -255,7 +256,7 @@ class ProposeSession:
 
     def _cancellation(self) -> RaftifyError:
         """Return the error for an item whose future was cancelled."""
-        return NodeStopped("the node cancelled the proposal")
+        return interrupted_by(NodeStopped("the node cancelled the proposal"))
 
     def _checked(self, result: object) -> bytes | BaseException:
         """Return the answer for an exception, a large result, or a result of another type."""

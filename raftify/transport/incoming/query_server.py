@@ -57,7 +57,6 @@ class QuerySession(ProposeSession):
                 lambda node, remaining: read(node, data, remaining),
                 timeout=timeout,
                 what="the read",
-                repeatable=True,
             )
         return asyncio.ensure_future(work)
 

@@ -53,6 +53,7 @@ from raftify.concurrency.tasks import Deadline, settle
 from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message
 from raftify.errors import MalformedMessage, NodeStopped, PermissionDenied, RaftifyError
+from raftify.errors.effects import interrupted_by
 from raftify.transport.connection.channel import max_reassembled_bytes
 from raftify.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.transport.connection.trust import identify
@@ -461,7 +462,9 @@ class RaftServicer(RaftServiceServicer):
             if not self._closing or context.cancelled():
                 raise
             task.uncancel()
-            status = call_status(NodeStopped("this node is stopping"))
+            stop = NodeStopped("this node is stopping")
+            is_write = name in RPCS and RPCS[name].is_mutation
+            status = call_status(interrupted_by(stop) if is_write else stop)
         except grpc.aio.AbortError:
             raise
         except grpc.aio.InternalError as error:

@@ -45,6 +45,7 @@ from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.config import Config
 from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.errors.arguments import MAX_SECONDS
+from raftify.errors.effects import interrupted_by
 from raftify.grpc_fixes.handlers import with_workarounds
 from raftify.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.transport.incoming.admission import read_single
@@ -224,7 +225,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
                 await self._remove(paths)
 
     async def close(self) -> None:
-        """End all calls with UNAVAILABLE."""
+        """End all calls with UNAVAILABLE, and the running writes with OutcomeUnknown."""
         await self._remove({*self._methods})
 
     def _calls_of(self, paths: set[str]) -> list[asyncio.Task[object]]:
@@ -234,7 +235,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         return [task for task, path in self._calls.items() if path in paths]
 
     async def _remove(self, paths: set[str]) -> None:
-        """Remove these methods, and end their calls with UNAVAILABLE."""
+        """Remove these methods, and end their calls as `close` does."""
         self._ending.update(self._calls_of(paths))
         self._methods = {path: each for path, each in self._methods.items() if path not in paths}
         while self._ending:
@@ -274,7 +275,8 @@ class GrpcRouter(grpc.GenericRpcHandler):
             if task not in self._ending:
                 raise
             task.uncancel()  # `_remove` has cancelled the call
-            raise NodeStopped("this node is stopping") from None
+            stop = NodeStopped("this node is stopping")
+            raise (interrupted_by(stop) if is_interrupted_write else stop) from None
         except (RaftifyError, StatusError) as error:
             if is_interrupted_write:
                 # `_admit` has replaced the cancellation with the reason for which it refuses the

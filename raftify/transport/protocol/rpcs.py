@@ -151,7 +151,6 @@ class Rpc(Generic[Q, A]):
                 lambda node, remaining: self.handler(node, request, remaining),
                 timeout=timeout,
                 what=f"the call {self.name}",
-                repeatable=not self.is_mutation,
             )
         else:
             response = await self.handler(node, request, timeout)

@@ -14,7 +14,6 @@ import pytest
 from raftify import (
     AbstractLogEntry,
     AbstractStateMachine,
-    NodeStopped,
     OutcomeUnknown,
     RejectEntry,
     StateMachineError,
@@ -180,7 +179,7 @@ async def test_a_failed_commit_stops_the_node_and_the_next_start_applies_the_ent
     node = await start(cluster, machine)
     node.machine.database.is_broken = True
 
-    with pytest.raises(NodeStopped):
+    with pytest.raises(OutcomeUnknown):
         await node.raft.propose(Add(5))
     with pytest.raises(StateMachineError) as raised:
         await node.outcome()
@@ -208,7 +207,7 @@ async def test_an_error_of_apply_stops_the_node_also_if_the_block_suppresses_it(
     assert raised.value.operation == "apply"
     assert isinstance(raised.value.__cause__, ValueError)
     # The first entry was in the same transaction, so it has no result.
-    assert all(isinstance(result, NodeStopped) for result in results)
+    assert all(isinstance(result, OutcomeUnknown) for result in results)
     assert node.machine.database.total == 0
 
 

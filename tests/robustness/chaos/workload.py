@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from examples.support.children import ChildFailed
 from raftify.client import RaftServiceClient
-from raftify.errors import PeerUnreachable, RaftifyError, Rejected
+from raftify.errors import NodeStopped, PeerUnreachable, RaftifyError, Rejected
 from raftify.testing.history import Call, History, KeyValue, Outcome, Recorder
 from tests.robustness.chaos.cluster import Cluster, Machine
 from tests.robustness.state_machine import Write
@@ -186,7 +186,7 @@ class Workload:
         assert self._client is not None
         try:
             return (await self._client.propose(entry, timeout=_TIMEOUT)).decode()
-        except (Rejected, PeerUnreachable) as error:
+        except (Rejected, PeerUnreachable, NodeStopped) as error:
             raise OperationRejected(str(error)) from error
 
 

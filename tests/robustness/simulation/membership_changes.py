@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from raftify.client.membership import MembershipChanges
 from raftify.core.types import ConfChangeTransition
-from raftify.errors import PendingConfChange, RaftifyError, Rejected
+from raftify.errors import NodeStopped, PendingConfChange, RaftifyError, Rejected
 from raftify.peers import ClusterJoinTicket, InitialRole, Membership, Peer, Peers
 from raftify.testing.fault_injection.context import (
     Actor,
@@ -98,7 +98,7 @@ class MembershipNemesis(Actor):
         """Count the error. Unless the change was rejected, it may still be applied later."""
         context = self.context
         context.outcomes[f"{name}: {error_name(error)}"] += 1
-        if not isinstance(error, Rejected):
+        if not isinstance(error, Rejected | NodeStopped):
             context.membership_unknown_until = context.now + _MAX_REQUEST_DELAY
 
     async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:

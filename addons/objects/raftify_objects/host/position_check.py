@@ -108,7 +108,6 @@ class PositionCheck:
             lambda leader, seconds: leader.state_digest(applied, timeout=seconds, is_position=True),
             timeout=_seconds_until(deadline),
             what="the comparison of this node's state",
-            repeatable=True,
         )
         if position != self._position():
             index = await self._leader.read_index(_seconds_until(deadline))

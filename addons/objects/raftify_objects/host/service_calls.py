@@ -212,7 +212,6 @@ class ServiceCalls:
             lambda leader, remaining: leader.request(data, timeout=remaining, caller=caller),
             timeout=timeout,
             what="the request",
-            repeatable=False,
         )
 
     def majority_clock(self) -> tuple[float, float] | None:

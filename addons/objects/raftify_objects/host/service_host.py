@@ -225,7 +225,7 @@ class ServiceHost:
         while self._requests:
             future, *_ = self._requests.popleft()
             if not future.done():
-                future.set_exception(self._state.stopped_error())
+                future.set_exception(self._state.interrupted_error())
         for stream in (*self._idle.values(), *self._reading):
             _close(stream)
         self._idle.clear()

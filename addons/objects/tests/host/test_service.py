@@ -226,7 +226,7 @@ async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster
     await settle(cancelled)
     assert sorted(future.cancelled() for future in service.held[3:]) == [False, True]
     await node.stop()
-    with pytest.raises(NodeStopped):
+    with pytest.raises(OutcomeUnknown):
         await stopped
 
 

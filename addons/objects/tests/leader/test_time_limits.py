@@ -16,7 +16,8 @@ from prometheus_client import CollectorRegistry
 
 from raftify import Config, DeadlineExceeded, QueryFailed, export_metrics
 from raftify.concurrency.threads import ThreadWorker
-from raftify.errors import NodeStopped
+from raftify.errors import NodeStopped, OutcomeUnknown
+from raftify.monitoring import export_metrics
 from raftify_objects import CommandFailed, Node, State, Table, command, query, reads
 from tests.support.ports import free_address
 
@@ -228,7 +229,10 @@ async def test_a_stop_ends_a_command_a_read_and_their_time_limits(node: Node[Wor
     calling = asyncio.create_task(node.call(Work.wait))
     await asyncio.to_thread(STARTED.wait)
     await node.raft.quit()
-    for call in (reading, calling, node.watch(after=0)):
+    # The leader can refuse the abandoned command before the stop ends its request.
+    (error,) = await asyncio.gather(calling, return_exceptions=True)
+    assert isinstance(error.__cause__ if isinstance(error, OutcomeUnknown) else error, NodeStopped)
+    for call in (reading, node.watch(after=0)):
         with pytest.raises(NodeStopped):
             await call
     assert node._service is not None

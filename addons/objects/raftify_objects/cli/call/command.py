@@ -24,7 +24,6 @@ from raftify.client import RaftServiceClient
 from raftify.errors import (
     ConfigError,
     MalformedMessage,
-    NodeStopped,
     OutcomeUnknown,
     ProposalTooLarge,
 )
@@ -62,7 +61,7 @@ async def call(arguments: argparse.Namespace) -> int:
         method = by_name[arguments.name]
         try:
             return _print_answer(await _run(client, method, arguments), raw=arguments.raw)
-        except (OutcomeUnknown, NodeStopped, MalformedMessage) as error:
+        except (OutcomeUnknown, MalformedMessage) as error:
             if not method.is_command:
                 raise
             _print_unknown_outcome(error, has_key=arguments.idempotency_key is not None)

@@ -1,0 +1,73 @@
+"""A write that a stop interrupts raises OutcomeUnknown. NodeStopped means "no effect"."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from raftify import Raft
+from raftify.errors import NodeStopped, OutcomeUnknown
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.simulation import simulated
+
+WRITES: dict[str, Callable[[Raft], Awaitable[object]]] = {
+    "propose": lambda raft: raft.propose(b"x"),
+    "propose_many": lambda raft: raft.propose_many([b"x", b"y"]),
+    "add_learner": lambda raft: raft.add_learner(9, "10.0.0.9:7171"),
+    "change_config": lambda raft: raft.change_config(remove=[3], force=True),
+}
+
+
+async def interrupt(
+    cluster: SimulatedCluster, write: Awaitable[object], stopping: SimulatedNode
+) -> None:
+    """Stop a node when the leader has appended `write` and cannot commit it. Check the error."""
+    leader = cluster.nodes[1]
+    for node in cluster.nodes.values():
+        node.disk_latency = 5.0
+    before = leader.raft.metrics().last_index
+    call = asyncio.ensure_future(write)
+    await cluster.until(lambda: leader.raft.metrics().last_index > before)
+    await stopping.stop(handover=False)
+    with pytest.raises(OutcomeUnknown) as failure:
+        await call
+    assert type(failure.value) is OutcomeUnknown
+    assert isinstance(failure.value.__cause__, NodeStopped)
+
+
+@pytest.mark.parametrize("name", WRITES)
+@pytest.mark.parametrize(("caller", "stopping"), [(1, 1), (2, 1), (2, 2)])
+@simulated(3, shutdown_timeout=0.1)
+async def test_an_interrupted_write_has_an_unknown_outcome(
+    cluster: SimulatedCluster, name: str, caller: int, stopping: int
+) -> None:
+    await interrupt(cluster, WRITES[name](cluster.nodes[caller].raft), cluster.nodes[stopping])
+
+
+@simulated(3, shutdown_timeout=0.1)
+async def test_a_client_gets_the_cause_of_an_interrupted_write(cluster: SimulatedCluster) -> None:
+    async with cluster.client(cluster.nodes[1].address) as client:
+        await interrupt(cluster, client.propose(b"x"), cluster.nodes[1])
+
+
+@simulated(3, shutdown_timeout=0.1)
+async def test_a_session_keeps_the_unknown_outcome_when_its_node_refuses_the_repetition(
+    cluster: SimulatedCluster,
+) -> None:
+    session = cluster.nodes[1].raft.session()
+    await session.propose(b"first")
+    await interrupt(cluster, session.propose(b"x"), cluster.nodes[1])
+
+
+@pytest.mark.parametrize("name", WRITES)
+@simulated(3)
+async def test_a_write_after_the_stop_has_no_effect(cluster: SimulatedCluster, name: str) -> None:
+    raft = cluster.nodes[2].facade
+    assert raft is not None
+    await cluster.nodes[2].stop()
+    before = cluster.nodes[1].raft.metrics().last_index
+    with pytest.raises(NodeStopped):
+        await WRITES[name](raft)
+    assert cluster.nodes[1].raft.metrics().last_index == before
