@@ -278,6 +278,8 @@ class ReadyLoopExecutor:
             self._queue.put_call(call)
             async with asyncio.timeout_at(deadline):
                 return await future
+        except DeadlineExceeded:
+            raise  # it comes from the waiters for an entry, and names the cause
         except TimeoutError:
             raise timed_out(
                 "the request was not processed", timeout, "; it may still take effect"

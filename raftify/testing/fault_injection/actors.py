@@ -251,6 +251,8 @@ class WorkloadClient(Actor):
         try:
             async with asyncio.timeout(cancel_after):
                 result = await node.call(begin)
+        except RaftifyError as error:  # before TimeoutError, which includes DeadlineExceeded
+            self._record_error(call, error)
         except TimeoutError:
             call.unknown()
             is_same_process = node.running and node.start_count == start_count
@@ -258,8 +260,6 @@ class WorkloadClient(Actor):
             had_timing_fault = machine.timing_fault_until >= called or machine.has_timing_fault()
             if is_same_process and is_late and not had_timing_fault:
                 context.fail(f"{call.input} at {node} did not end {GRACE} s after its deadline")
-        except RaftifyError as error:
-            self._record_error(call, error)
         else:
             call.ok(result)
             context.record_success()
@@ -297,11 +297,11 @@ class WorkloadClient(Actor):
         try:
             async with asyncio.timeout(timeout + GRACE):
                 result = await begin(self._client)
+        except RaftifyError as error:  # before TimeoutError, which includes DeadlineExceeded
+            self._record_error(call, error)
         except TimeoutError:
             call.unknown()
             context.fail(f"{call.input} by {self.name} did not end {GRACE} s after its deadline")
-        except RaftifyError as error:
-            self._record_error(call, error)
         else:
             call.ok(context.workload.decode(call.input, result))
             context.record_success()

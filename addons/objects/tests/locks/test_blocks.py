@@ -14,9 +14,10 @@ import pytest
 
 from addons.objects.tests.locks.depot import use
 from addons.objects.tests.locks.sites import Site, with_site
-from raftify import ConfigError
+from raftify import ConfigError, DeadlineExceeded
 from raftify_objects import LeaseLost, WaitTimeout
 from raftify_objects.locks.backend import LOGGER
+from raftify_objects.locks.waiting import _WaitLimit
 
 
 @with_site
@@ -154,3 +155,9 @@ async def test_a_lease_without_an_owner_expires(site: Site) -> None:
     assert await site.count() == 1  # the code of the block may still run
     await use(site.other_lock("a", wait=2))
     await use(shared)
+
+
+async def test_the_limit_of_a_wait_does_not_hide_the_unknown_outcome_of_a_request() -> None:
+    with pytest.raises(DeadlineExceeded):
+        async with _WaitLimit(60, "the lock was not free").applied():
+            raise DeadlineExceeded("no response")
