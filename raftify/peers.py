@@ -45,6 +45,7 @@ from typing import Final
 
 from raftify.core.types import ConfState
 from raftify.errors import ConfChangeRejected, ConfigError
+from raftify.errors.arguments import whole_number
 from raftify.errors.text import short_line
 
 #: The feature levels that this release supports, each with the first release that has it. See
@@ -164,7 +165,7 @@ class Peers(Mapping[int, Peer]):
                 for node_id, value in peers.items()
             ]
         if not isinstance(peers, Iterable):
-            raise ConfigError(
+            raise TypeError(
                 f"peers must be {{id: 'host:port'}} or a list of Peer, not {peers!r:.60}"
             )
         self._peers: dict[int, Peer] = {}
@@ -571,7 +572,7 @@ class Address(str):
             ConfigError: it is not `host:port` with a port from 1 to 65535.
         """
         if not isinstance(text, str):
-            raise ConfigError(f"an address must be a string 'host:port', not {type(text).__name__}")
+            raise TypeError(f"an address must be a string 'host:port', not {type(text).__name__}")
         if len(text) > _MAX_ADDRESS_LENGTH:
             raise ConfigError(f"the address {text[:40]!r}... is too long: {len(text)} characters")
         if not text.isprintable():
@@ -602,10 +603,11 @@ def split_addresses(argument: str, cluster: object) -> list[str]:
         argument: the name of `cluster` in an error.
 
     Raises:
-        ConfigError: `cluster` has another type, is empty, or has an empty place between commas.
+        TypeError: `cluster` has another type.
+        ConfigError: `cluster` is empty, or has an empty place between commas.
     """
     if isinstance(cluster, bytes) or not isinstance(cluster, Iterable):
-        raise ConfigError(
+        raise TypeError(
             f"{argument} must be a list of 'host:port', or a string of them with commas, not "
             f"{type(cluster).__name__}"
         )
@@ -659,26 +661,28 @@ def _is_host(host: str) -> bool:
 
 
 def check_name(what: str, name: object) -> None:
-    """Raise ConfigError unless `name` is a printable string that is not longer than an address."""
-    if not isinstance(name, str) or len(name) > _MAX_ADDRESS_LENGTH or not name.isprintable():
+    """Check that `name` is a printable string that is not longer than an address."""
+    if not isinstance(name, str):
+        raise TypeError(f"{what} must be a string, not {type(name).__name__}")
+    if len(name) > _MAX_ADDRESS_LENGTH or not name.isprintable():
         raise ConfigError(
             f"{what} must be a string of at most {_MAX_ADDRESS_LENGTH} printable characters"
         )
 
 
 def check_node_id(node_id: int) -> None:
-    """Raise ConfigError unless `node_id` is an integer from 1 to 2**63 - 1."""
-    if isinstance(node_id, bool) or not isinstance(node_id, int) or not 1 <= node_id < 1 << 63:
+    """Check that `node_id` is an integer from 1 to 2**63 - 1."""
+    if not 1 <= whole_number("a node id", node_id) < 1 << 63:
         # Python refuses to print integers of more than 4300 digits.
-        is_huge = isinstance(node_id, int) and node_id.bit_length() > 128
+        is_huge = node_id.bit_length() > 128
         shown = "a larger one" if is_huge else f"{node_id!r:.60}"
         raise ConfigError(f"a node id must be an integer from 1 to 2**63 - 1, not {shown}")
 
 
 def check_peer(peer: object) -> None:
-    """Raise ConfigError unless `peer` is a Peer with valid attributes."""
+    """Check that `peer` is a Peer with valid attributes."""
     if not isinstance(peer, Peer):
-        raise ConfigError(f"a peer must be a Peer, not {type(peer).__name__}")
+        raise TypeError(f"a peer must be a Peer, not {type(peer).__name__}")
     check_node_id(peer.node_id)
     reachable_address("the address", peer.address)
     if peer.peer_address != "":
@@ -686,11 +690,11 @@ def check_peer(peer: object) -> None:
     name = f"of node {peer.node_id}"
     role: object = peer.initial_role
     if not isinstance(role, InitialRole):
-        raise ConfigError(f"the initial_role {name} must be an InitialRole, not {role!r:.60}")
+        raise TypeError(f"the initial_role {name} must be an InitialRole, not {role!r:.60}")
     check_name(f"the store_id {name}", peer.store_id)
     check_name(f"the name {name}", peer.name)
     if not isinstance(peer.metadata, bytes):
-        raise ConfigError(f"the metadata {name} must be bytes, not {type(peer.metadata).__name__}")
+        raise TypeError(f"the metadata {name} must be bytes, not {type(peer.metadata).__name__}")
     if len(peer.metadata) > MAX_METADATA_BYTES:
         raise ConfigError(
             f"the metadata {name} is too large: {len(peer.metadata)} bytes, the maximum is "
@@ -699,7 +703,7 @@ def check_peer(peer: object) -> None:
 
 
 def check_machine_name(name: object) -> None:
-    """Raise ConfigError unless `name` can be the name of a machine."""
+    """Check that `name` can be the name of a machine."""
     check_name("the name of a machine", name)
     if not name:
         raise ConfigError("the name of a machine must not be empty")

@@ -1,4 +1,6 @@
-"""Checks for the arguments of `Raft`, mostly of `bootstrap` and `open`. They raise ConfigError.
+"""Checks for the arguments of `Raft`, mostly of `bootstrap` and `open`.
+
+They raise TypeError for a wrong type, and ConfigError for a wrong value.
 
 Some functions also create the object that the arguments describe: the `Config` of the node, its
 gRPC transport, or its `ClusterSettings`. No function here opens a port or the storage.
@@ -19,7 +21,7 @@ from raftify.config import Config
 from raftify.config.protection import check_protected, with_environment
 from raftify.config.secret import SecretTls
 from raftify.errors import ConfigError
-from raftify.errors.arguments import check_bool, check_int, short_repr, signature_of
+from raftify.errors.arguments import check_bool, check_int, short_repr, signature_of, whole_number
 from raftify.extended_machine import PersistentStateMachine, extension_attributes
 from raftify.peers import Address, check_machine_name, reachable_address, split_addresses
 from raftify.state_machine import AbstractLogEntry, AbstractStateMachine, StreamingStateMachine
@@ -40,13 +42,13 @@ def check_bootstrap(
 ) -> Address:
     """Check the arguments of `Raft.bootstrap`; return the parsed address."""
     if not isinstance(logger, logging.Logger | logging.LoggerAdapter):
-        raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
+        raise TypeError(f"logger must be a logging.Logger, not {type(logger).__name__}")
     if transport is not None and not isinstance(transport, Transport):
-        raise ConfigError(f"transport must be a Transport, not {type(transport).__name__}")
+        raise TypeError(f"transport must be a Transport, not {type(transport).__name__}")
     if random is not None and not isinstance(random, Random):
-        raise ConfigError(f"random must be a random.Random, not {type(random).__name__}")
+        raise TypeError(f"random must be a random.Random, not {type(random).__name__}")
     if not isinstance(log_storage, StableStorage):
-        raise ConfigError(
+        raise TypeError(
             f"log_storage must be a StableStorage, not {type(log_storage).__name__}: "
             "use LmdbStorage.create"
         )
@@ -57,7 +59,7 @@ def check_machine(address_name: str, address: str, machine_name: str, machine: o
     """Check the arguments that `bootstrap` and `open` have in common; return the parsed address."""
     parsed = reachable_address(address_name, address)
     if not isinstance(machine, AbstractStateMachine):
-        raise ConfigError(
+        raise TypeError(
             f"{machine_name} must be an instance of an AbstractStateMachine, not {machine!r:.60}"
         )
     _check_methods(machine)
@@ -204,9 +206,9 @@ def machine_name(name: str, config: Config) -> str:
     return certified or name
 
 
-def check_term(term: object) -> int:
+def check_term(term: int) -> int:
     """Return `term` if a leader can have it: an integer of 64 bits that is at least 1."""
-    if isinstance(term, bool) or not isinstance(term, int) or not 1 <= term < 1 << 64:
+    if not 1 <= whole_number("term", term) < 1 << 64:
         raise ConfigError(
             f"term must be the term in which this node leads, at least 1, not {short_repr(term)}"
         )

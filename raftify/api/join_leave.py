@@ -26,7 +26,6 @@ from raftify.cluster.join import ask_to_join
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
-    ConfigError,
     DeadlineExceeded,
     JoinRejected,
     NodeStopped,
@@ -95,12 +94,12 @@ def _find_own_ticket(state: NodeState, tickets: Sequence[ClusterJoinTicket]) -> 
 
     Raises:
         JoinRejected: there is none, or a ticket is for another cluster or address.
-        ConfigError: `tickets` is not a list of tickets.
+        TypeError: `tickets` is not a list of tickets.
     """
     if not isinstance(tickets, Sequence) or not all(
         isinstance(ticket, ClusterJoinTicket) for ticket in tickets
     ):
-        raise ConfigError(
+        raise TypeError(
             f"join_cluster takes a list of tickets from Raft.request_id, not {tickets!r:.60}"
         )
     own = [ticket for ticket in tickets if ticket.reserved_id == state.node_id]

@@ -117,6 +117,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
     Every call that waits has a deadline: its `timeout` in seconds, or a default from `Config`.
     Cancelling a call ends the waiting. A request that was already sent may still take effect.
+    An argument of a wrong type raises TypeError, and a wrong value raises ConfigError.
     """
 
     def __init__(
@@ -577,7 +578,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
         Raises:
             PermissionDenied: TLS separates roles, so a new node can add only itself.
-            ConfigError: `tickets` is not a list of tickets.
+            TypeError: `tickets` is not a list of tickets.
             JoinRejected: a ticket is for another cluster or node, or its id was removed.
             NodeStopped: this node stopped before it sent the request; the message has the cause.
             NoLeader: no leader accepted the change within `timeout` seconds.
@@ -738,7 +739,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             return_exceptions: return the error of a failed entry in the place of its result.
 
         Raises:
-            ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+            TypeError: an element is neither bytes nor an entry. Nothing was proposed.
             RaftifyError: an error of `propose`, if all entries have failed with its class.
             OutcomeUnknown: other failures. The entries are no transaction, so some of them can
                 have taken effect. The first error is the `__cause__`.
@@ -834,7 +835,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 node has never had data: the call then waits for the data, or raises NoLeader.
 
         Raises:
-            ConfigError: `data` is neither bytes nor an object of `query_type`.
+            TypeError: `data` is neither bytes nor an object of `query_type`.
             QueryFailed: the state machine has no `query`, or `query` raised an exception. The node
                 continues.
             ProposalDropped: this node builds its damaged state again. Retry later.
@@ -889,13 +890,14 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             timeout: seconds; by default `Config.proposal_timeout`.
 
         Raises:
-            ConfigError: `function` is not such a function.
+            TypeError: `function` is not callable.
+            ConfigError: `function` breaks one of these rules.
             NoLeader, DeadlineExceeded: no result within `timeout`.
             Overloaded: `Config.max_pending_requests` reads are waiting.
             NodeStopped: this node stopped.
         """
         if not callable(function):
-            raise ConfigError(f"expected a function of the state machine, not {function!r:.60}")
+            raise TypeError(f"expected a function of the state machine, not {function!r:.60}")
         node = self._node
         timeout = seconds(timeout, node.config.proposal_timeout)
         call = partial(function, node.state_machine)
@@ -1063,11 +1065,11 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         object, or when the node stops.
 
         Raises:
-            ConfigError: an argument is not callable.
+            TypeError: an argument is not callable.
         """
         for callback in (start, *([stop] if stop is not None else [])):
             if not callable(callback):
-                raise ConfigError(f"expected a function that takes the term, not {callback!r:.60}")
+                raise TypeError(f"expected a function that takes the term, not {callback!r:.60}")
         self._node.state.check_loop()
         return LeaderTask(self._node, start, stop)
 
@@ -1169,7 +1171,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         Args:
             interval: minimum number of seconds between two values.
         """
-        if isinstance(interval, bool) or not isinstance(interval, int | float) or interval < 0:
+        if isinstance(interval, bool) or not isinstance(interval, int | float):
+            raise TypeError(f"interval must be a number of seconds, not {interval!r:.60}")
+        if interval < 0:
             raise ConfigError(f"interval must be a number of seconds >= 0, not {interval!r}")
         # `seconds` rejects 0, which is valid here.
         return Watch(self._node, seconds(interval or None, 0.0))
@@ -1194,7 +1198,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 `decode_error`.
 
         Raises:
-            ConfigError: `decoder` is neither.
+            TypeError: `decoder` is neither.
         """
         report = self._node.inspect()
         return report if decoder is None else with_decoded(report, decoder)

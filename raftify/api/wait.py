@@ -9,7 +9,7 @@ from typing import Self, cast
 
 from raftify.api.node import RaftNode
 from raftify.client.membership import check_ids
-from raftify.errors import ConfigError, NodeStopped
+from raftify.errors import NodeStopped
 from raftify.errors.arguments import as_list, check_int, short_repr, text
 from raftify.wire.report import Metrics
 
@@ -40,7 +40,7 @@ class Wait:
             what: describes the condition in the error message.
         """
         if not callable(condition):
-            raise ConfigError(f"condition must be a function of the metrics, not {condition!r:.60}")
+            raise TypeError(f"condition must be a function of the metrics, not {condition!r:.60}")
         text("what", what)
         collector = self._node.metrics
         metrics = collector.read()

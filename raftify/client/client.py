@@ -131,9 +131,9 @@ def create_client(
     if connect is connect_over_grpc:
         settings = with_environment(settings)
     if not callable(connect):
-        raise ConfigError(f"connect must be a function of an address, not {connect!r:.60}")
+        raise TypeError(f"connect must be a function of an address, not {connect!r:.60}")
     if source is not None and not isinstance(source, random.Random):
-        raise ConfigError(f"source must be a random.Random, not {source!r:.60}")
+        raise TypeError(f"source must be a random.Random, not {source!r:.60}")
     return RaftServiceClient(
         EndpointTracker(seeds, settings, connect, _wanted_cluster(cluster_id, settings)),
         timeout=checked_seconds(timeout, settings.proposal_timeout),
@@ -184,6 +184,7 @@ class RaftServiceClient(MembershipChanges):
     Calls for the leader follow it when it changes. They are repeated until their deadline if the
     request certainly had no effect, and raise:
 
+        TypeError: an argument has a wrong type. Nothing was sent.
         ConfigError: an argument is invalid, or another thread uses the client. Nothing was sent.
         NoLeader: no leader accepted the request before the deadline. The message says how each
             address answered.
@@ -248,7 +249,7 @@ class RaftServiceClient(MembershipChanges):
         After OutcomeUnknown, check the state before you propose the entry again, or use `session`.
 
         Raises:
-            ConfigError: `data` is neither bytes nor an entry.
+            TypeError: `data` is neither bytes nor an entry.
             RejectEntry: `apply` rejected the entry.
             ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
         """
@@ -288,7 +289,7 @@ class RaftServiceClient(MembershipChanges):
             return_exceptions: return the error of a failed entry in the place of its result.
 
         Raises:
-            ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+            TypeError: an element is neither bytes nor an entry. Nothing was proposed.
             RaftifyError: an error of `propose`, if all entries have failed with its class.
             OutcomeUnknown: other failures. The entries are no transaction, so some of them can
                 have taken effect. The first error is the `__cause__`.

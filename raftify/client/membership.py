@@ -40,7 +40,7 @@ from raftify.errors import (
     NotLeader,
     OutcomeUnknown,
 )
-from raftify.errors.arguments import as_list, check_bool
+from raftify.errors.arguments import as_list, check_bool, whole_number
 from raftify.errors.effects import EarlierEffect
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
@@ -91,7 +91,7 @@ def conf_change(
     _check(changes)
     given: object = transition
     if not isinstance(given, ConfChangeTransition):
-        raise ConfigError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
+        raise TypeError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
     return ConfChangeV2(transition, tuple(changes), encode_peers(peers) if peers else b"")
 
 
@@ -127,10 +127,11 @@ def first_members(members: Mapping[int, str] | Mapping[int, Peer]) -> Peers:
     """Return the members for `initialize` as `Peers`.
 
     Raises:
-        ConfigError: `members` is empty or not a mapping, or an id or address is invalid.
+        TypeError: `members` is not a mapping.
+        ConfigError: `members` is empty, or an id or address is invalid.
     """
     if not isinstance(members, Mapping):
-        raise ConfigError(f"members must be {{id: 'host:port'}} or Peers, not {members!r:.60}")
+        raise TypeError(f"members must be {{id: 'host:port'}} or Peers, not {members!r:.60}")
     if not members:
         raise ConfigError("members is empty: a cluster needs at least one voter")
     named = [
@@ -142,21 +143,21 @@ def first_members(members: Mapping[int, str] | Mapping[int, Peer]) -> Peers:
 
 
 def check_change(change: object) -> ConfChangeV2:
-    """Return `change`; raise ConfigError if it is not a valid `ConfChangeV2`."""
+    """Return `change`, which must be a `ConfChangeV2` with valid fields."""
     if not isinstance(change, ConfChangeV2):
-        raise ConfigError(f"expected a ConfChangeV2, not {type(change).__name__}")
+        raise TypeError(f"expected a ConfChangeV2, not {type(change).__name__}")
     given: object = change.transition
     if not isinstance(given, ConfChangeTransition):
-        raise ConfigError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
+        raise TypeError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
     if not isinstance(change.context, bytes):
-        raise ConfigError(f"context must be bytes, not {type(change.context).__name__}")
+        raise TypeError(f"context must be bytes, not {type(change.context).__name__}")
     singles: list[ConfChangeSingle] = []
     for single in as_list("changes", change.changes):
         if not isinstance(single, ConfChangeSingle):
-            raise ConfigError(f"changes must contain ConfChangeSingle, not {type(single).__name__}")
+            raise TypeError(f"changes must contain ConfChangeSingle, not {type(single).__name__}")
         kind: object = single.change_type
         if not isinstance(kind, ConfChangeType):
-            raise ConfigError(f"change_type must be a ConfChangeType, not {kind!r:.60}")
+            raise TypeError(f"change_type must be a ConfChangeType, not {kind!r:.60}")
         check_node_id(single.node_id)
         singles.append(single)
     return ConfChangeV2(change.transition, tuple(singles), change.context)
@@ -191,7 +192,7 @@ def _checked_members(members: Members) -> list[Peer | int]:
 
 def _checked_index(if_index: int | None) -> int:
     """Return the expected index of the membership, or 0 for any."""
-    if if_index is not None and (type(if_index) is not int or not 0 < if_index < 1 << 64):
+    if if_index is not None and not 0 < whole_number("if_index", if_index) < 1 << 64:
         raise ConfigError(f"if_index must be the index of a membership, not {if_index!r:.60}")
     return if_index or 0
 
@@ -287,9 +288,7 @@ class MembershipChanges(ABC):
         check_bool("retain", retain)
         check_bool("force", force)
         if isinstance(voters, str | bytes) or not isinstance(voters, Iterable):
-            raise ConfigError(
-                f"voters must be node ids, for example {{1, 2, 3}}, not {voters!r:.60}"
-            )
+            raise TypeError(f"voters must be node ids, for example {{1, 2, 3}}, not {voters!r:.60}")
         voters = voters if isinstance(voters, Mapping) else list(voters)
         # Check the arguments before the search for a leader.
         membership_change(ConfState(), voters, retain=retain)

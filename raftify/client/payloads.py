@@ -2,7 +2,7 @@
 
 `payload` returns the bytes of a proposal, a query or a request. It accepts bytes, a `bytearray`, a
 `memoryview`, or an `AbstractLogEntry`, which it encodes. `message` checks that a Raft `Message` can
-be serialized. A wrong type raises ConfigError. The size of a payload is not checked here.
+be serialized. A wrong type raises TypeError. The size of a payload is not checked here.
 
 `only_results` turns the errors of single entries into the error of `propose_many`.
 """
@@ -26,7 +26,7 @@ def payload(data: object, what: str = "a proposal") -> bytes:
     """Return the bytes of a proposal or query. Exceptions of an entry's `encode` are not caught.
 
     Raises:
-        ConfigError: `data` is neither bytes nor an `AbstractLogEntry`.
+        TypeError: `data` is neither bytes nor an `AbstractLogEntry`.
     """
     if type(data) is bytes or type(data) is WithHeader:
         return data
@@ -43,10 +43,10 @@ def payload(data: object, what: str = "a proposal") -> bytes:
     if isinstance(encoded, bytes | bytearray | memoryview):
         return bytes(encoded)
     if encoded is not data:
-        raise ConfigError(
+        raise TypeError(
             f"{type(data).__name__}.encode must return bytes, not {type(encoded).__name__}"
         )
-    raise ConfigError(
+    raise TypeError(
         f"{what} must be bytes or an AbstractLogEntry, not {type(data).__name__}: encode it first"
     )
 
@@ -54,10 +54,10 @@ def payload(data: object, what: str = "a proposal") -> bytes:
 def message(value: object) -> Message:
     """Return `value`; raise ConfigError if it is not a valid `Message`."""
     if not isinstance(value, Message):
-        raise ConfigError(f"expected a Message, not {type(value).__name__}")
+        raise TypeError(f"expected a Message, not {type(value).__name__}")
     msg_type: object = value.msg_type
     if not isinstance(msg_type, MessageType):
-        raise ConfigError(f"msg_type must be a MessageType, not {short_repr(msg_type)}")
+        raise TypeError(f"msg_type must be a MessageType, not {short_repr(msg_type)}")
     try:
         codec.message_to_wire(value).SerializeToString()
     except (TypeError, ValueError, AttributeError) as error:

@@ -2,7 +2,8 @@
 
 One ConfigError names all invalid settings, so that a user need not correct them one start at a
 time. Only the checks that compare settings with each other, and those of `raft_config`, wait until
-all other settings are valid.
+all other settings are valid. A setting of a wrong type is a part of that error, because it often
+comes from a file.
 
 Two kinds of settings are changed when they are stored. A relative path becomes absolute, because
 the program may change its working directory later. A `secret` is parsed, and sets `tls` to a
@@ -262,7 +263,7 @@ class Config:
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in _PATHS:
-            with suppress(ConfigError):  # `validate` reports it, together with the other problems
+            with suppress(ConfigError, TypeError):  # `validate` reports it with the other problems
                 is_default = value is getattr(Config, name)
                 value = user_path(name, value)
                 if is_default:
@@ -346,7 +347,7 @@ class Config:
         arguments = load.convert_table(cls, others, problems)
         try:
             arguments["secret"] = choose_secrets(secret, file, _SECRET_KEYS)
-        except ConfigError as error:
+        except (ConfigError, TypeError) as error:
             problems.append(str(error))
         try:
             config = cls(**arguments)
@@ -362,7 +363,7 @@ class Config:
             return []
         try:
             self.secret = secrets = parse_secrets(self.secret)
-        except ConfigError as error:
+        except (ConfigError, TypeError) as error:
             return [str(error)]
         if self.tls is not None and not isinstance(self.tls, SecretTls):
             return ["secret and tls are both set: remove one of them"]
@@ -376,7 +377,7 @@ class Config:
             problems.append("cluster_id must be a non-empty string")
         try:
             initial_peers_of(self)
-        except ConfigError as error:
+        except (ConfigError, TypeError) as error:
             problems.append(f"initial_peers: {error}")
         tls: object = self.tls
         if isinstance(tls, TlsConfig):
@@ -422,7 +423,7 @@ class Config:
             if (path := getattr(self, name)) != self.__dataclass_fields__[name].default:
                 try:
                     user_path(name, path)
-                except ConfigError as error:
+                except (ConfigError, TypeError) as error:
                     problems.append(str(error))
         return problems + [
             f"{name} must be True or False, not {value!r:.20}"

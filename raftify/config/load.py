@@ -73,7 +73,7 @@ def read_environment(environment: Mapping[str, str]) -> dict[str, Any]:
         isinstance(text, str) for text in (*environment, *environment.values())
     ):
         # The value is not shown, because it can contain the secret.
-        raise ConfigError("environment must be a mapping of strings, like os.environ")
+        raise TypeError("environment must be a mapping of strings, like os.environ")
     result: dict[str, Any] = {}
     for variable in sorted(environment):
         name = variable.removeprefix(_PREFIX)
@@ -200,7 +200,7 @@ def _convert_peers(value: object, name: str) -> Peers:
             return Peers([_parse_peer(item) for item in value.split(",") if item.strip()])
         if isinstance(value, list) and all(isinstance(item, Mapping) for item in value):
             return Peers([_convert_peer(item) for item in value])
-    except ConfigError as error:
+    except (ConfigError, TypeError) as error:  # a wrong type in a file is a wrong value
         raise ConfigError(f"{name}: {error}") from error
     keys = ", ".join(_PEER_KEYS)
     raise ConfigError(f"{name} must be a list of tables with {keys}, not {value!r}")

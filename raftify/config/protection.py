@@ -26,7 +26,7 @@ from typing import Final
 
 from raftify.config.config import Config
 from raftify.config.load import parse_text
-from raftify.config.secret import Secret, Secrets, SecretTls, choose_secrets
+from raftify.config.secret import Secret, Secrets, SecretTls, choose_secrets, parse_secrets
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool
 from raftify.peers import Address
@@ -54,12 +54,12 @@ def with_arguments(
     """
     config = Config() if config is None else config
     if not isinstance(config, Config):
-        raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+        raise TypeError(f"config must be a Config, not {type(config).__name__}")
     if check_bool("insecure", insecure):
         config = replace(config, insecure=True)
     # The program may have assigned `config.secret` after the constructor ran. `replace` runs the
     # constructor again, which derives `tls` from the current secret.
-    secret = config.secret if secret is None else secret
+    secret = config.secret if secret is None else parse_secrets(secret)
     return config if secret is None else replace(config, secret=secret)
 
 

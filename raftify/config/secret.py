@@ -71,12 +71,13 @@ def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
     """Return the secrets in a list, or in a string that separates them by commas or white space.
 
     Raises:
+        TypeError: `given` has another type.
         ConfigError: there is no secret, or one is invalid. The message names `source`, and contains
             no part of `given`.
     """
     texts = [given] if isinstance(given, str) else given
     if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
-        raise ConfigError(f"{source} must be a string or a list of strings")
+        raise TypeError(f"{source} must be a string or a list of strings")
     found = tuple(Secret(word) for text in texts for word in text.replace(",", " ").split())
     if not found:
         raise ConfigError(f"{source} is empty: create a secret with `raftify-cli secret`")

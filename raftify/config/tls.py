@@ -122,7 +122,7 @@ class TlsConfig:
             if isinstance(path, bytes | bytearray) or CONFIDENTIAL.search(str(path)):
                 object.__setattr__(self, name, _HIDDEN)
             elif str(path).strip() not in ("", _HIDDEN):
-                with suppress(ConfigError):  # `problems` reports it
+                with suppress(ConfigError, TypeError):  # `problems` reports it
                     object.__setattr__(self, name, user_path(name, path))
         if self.directory and isinstance(self.directory, str | Path):
             defaults = {
@@ -229,7 +229,7 @@ class TlsConfig:
             elif given not in (None, ""):
                 try:
                     user_path(name, given)
-                except ConfigError as error:
+                except (ConfigError, TypeError) as error:
                     problems.append(str(error))
         return problems
 

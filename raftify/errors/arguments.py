@@ -1,4 +1,7 @@
-"""Checks of arguments and of optional extras. All of them raise ConfigError."""
+"""Checks of arguments and of optional extras.
+
+A wrong type raises TypeError, as in other Python code. A wrong value raises ConfigError.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,11 @@ MAX_SECONDS: Final = 1e9
 
 
 def seconds(timeout: float | None, default: float) -> float:
-    """Return `timeout` or, if it is None, `default`; raise ConfigError if it is invalid."""
+    """Return `timeout` or, if it is None, `default`. It must be a positive number."""
     if timeout is None:
         return default
     if isinstance(timeout, bool) or not isinstance(timeout, int | float):
-        raise ConfigError(f"timeout must be a number of seconds, not {timeout!r:.60}")
+        raise TypeError(f"timeout must be a number of seconds, not {timeout!r:.60}")
     if not 0 < timeout <= MAX_SECONDS:
         raise ConfigError(
             f"timeout must be greater than 0 and at most {MAX_SECONDS:.0f} seconds, not "
@@ -40,16 +43,16 @@ def signature_of(function: Callable[..., object]) -> Signature:
 
 
 def check_bool(name: str, value: object) -> bool:
-    """Return `value`; raise ConfigError if it is not a bool. The string "no" would be true."""
+    """Return `value`; raise TypeError if it is not a bool. The string "no" would be true."""
     if not isinstance(value, bool):
-        raise ConfigError(f"{name} must be True or False, not {value!r:.60}")
+        raise TypeError(f"{name} must be True or False, not {value!r:.60}")
     return value
 
 
 def text(name: str, value: object) -> str:
-    """Return `value`; raise ConfigError if it is not a valid Unicode string."""
+    """Return `value`, which must be a valid Unicode string."""
     if not isinstance(value, str):
-        raise ConfigError(f"{name} must be a string, not {type(value).__name__}")
+        raise TypeError(f"{name} must be a string, not {type(value).__name__}")
     try:
         value.encode()
     except UnicodeEncodeError as error:
@@ -69,12 +72,15 @@ def user_path(name: str, value: object, *, absolute: bool = True) -> Path:
             program changes its working directory.
 
     Raises:
-        ConfigError: `value` is not a string or a path, is empty, has a null byte, or begins with an
-            unknown home directory. Or the complete path is not UTF-8, which LMDB and RocksDB need.
+        TypeError: `value` is not a string or a path.
+        ConfigError: `value` is empty, has a null byte, or begins with an unknown home directory.
+            Or the complete path is not UTF-8, which LMDB and RocksDB need.
     """
     given = os.fspath(value) if isinstance(value, os.PathLike) else value
+    if not isinstance(given, str):
+        raise TypeError(f"{name} must be a path, not {value!r:.60}")
     # An empty path often comes from a variable that is not set. `Path` would treat it as ".".
-    if not isinstance(given, str) or not given:
+    if not given:
         raise ConfigError(f"{name} must be a path, not {value!r:.60}")
     if "\0" in given:
         raise ConfigError(f"{name} {given!r:.60} is not a valid path: it has a null byte")
@@ -112,25 +118,32 @@ def _not_utf8(name: str, path: str) -> ConfigError:
     )
 
 
-def check_int(name: str, value: object, minimum: int = 0) -> int:
-    """Return `value`; raise ConfigError if it is not an int of at least `minimum`."""
-    if isinstance(value, bool) or not isinstance(value, int) or value < minimum:
-        raise ConfigError(
-            f"{name} must be a whole number of at least {minimum}, not {short_repr(value)}"
-        )
+def whole_number(name: str, value: object) -> int:
+    """Return `value`; raise TypeError if it is not an int. A bool is not accepted."""
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise TypeError(f"{name} must be a whole number, not {value!r:.60}")
     return value
 
 
+def check_int(name: str, value: object, minimum: int = 0) -> int:
+    """Return `value`, which must be an int of at least `minimum`."""
+    if (number := whole_number(name, value)) < minimum:
+        raise ConfigError(
+            f"{name} must be a whole number of at least {minimum}, not {short_repr(value)}"
+        )
+    return number
+
+
 def check_plain_function(function: object) -> None:
-    """Raise ConfigError if `function` is not callable, or is a coroutine function."""
+    """Raise TypeError if `function` is not callable, or is a coroutine function."""
     if not callable(function) or iscoroutinefunction(function):
-        raise ConfigError(f"expected a function without `async`, not {function!r:.60}")
+        raise TypeError(f"expected a function without `async`, not {function!r:.60}")
 
 
 def as_list(name: str, values: object) -> list[object]:
-    """Return `values` as a list; raise ConfigError if it is a string or not iterable."""
+    """Return `values` as a list; raise TypeError if it is a string or not iterable."""
     if isinstance(values, str | bytes | bytearray | memoryview) or not isinstance(values, Iterable):
-        raise ConfigError(f"{name} must be a list or a set, not {type(values).__name__}")
+        raise TypeError(f"{name} must be a list or a set, not {type(values).__name__}")
     return list(values)
 
 

@@ -26,7 +26,7 @@ from typing import Any, Final, TypeAlias, cast
 
 from raftify.config.protection import security_of
 from raftify.core.types import Entry
-from raftify.errors import Compacted, ConfigError, RaftifyError, Unavailable
+from raftify.errors import Compacted, RaftifyError, Unavailable
 from raftify.errors.text import printable
 from raftify.extended_machine import extension_attributes
 from raftify.health.machine_reports import counts_of
@@ -205,7 +205,7 @@ def with_decoded(report: NodeReport, decoder: EntryDecoder) -> NodeReport:
     """Return `report` with the decoded text of each proposal in `last_entries`.
 
     Raises:
-        ConfigError: `decoder` is not callable.
+        TypeError: `decoder` is not callable.
     """
     decode = as_decoder(decoder)
     return replace(report, last_entries=tuple(_decoded(e, decode) for e in report.last_entries))
@@ -222,14 +222,14 @@ def as_decoder(decoder: EntryDecoder) -> Callable[[bytes], object]:
     """Return `decoder` as a function.
 
     Raises:
-        ConfigError: `decoder` is no class of log entries, no union, and not callable.
+        TypeError: `decoder` is no class of log entries, no union, and not callable.
     """
     if isinstance(decoder, UnionType):
         return entry_decoder(decoder)
     if isinstance(decoder, type) and issubclass(decoder, AbstractLogEntry):
         return decoder.decode
     if not callable(decoder):
-        raise ConfigError(
+        raise TypeError(
             f"decoder must be a class of log entries, a union or a function, not {decoder!r:.60}"
         )
     return cast("Callable[[bytes], object]", decoder)

@@ -22,6 +22,7 @@ from typing import Final, Self
 from raftify.config import Config
 from raftify.config.protection import with_environment
 from raftify.errors import ConfigError, RaftifyError
+from raftify.errors.arguments import as_list
 from raftify.monitoring.addon import load_addon
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
 from raftify.peers import Address
@@ -42,7 +43,7 @@ class ClusterPoller:
     def __init__(
         self, addresses: Sequence[str], config: Config, *, timeout: float, cluster_id: str = ""
     ) -> None:
-        if isinstance(addresses, str) or not addresses:
+        if not as_list("addresses", addresses):
             raise ConfigError("addresses must be a list with the host:port of at least one member")
         self.observations = Observations([*map(Address.parse, addresses)], cluster_id)
         self._config = with_environment(config)

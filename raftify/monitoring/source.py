@@ -2,13 +2,12 @@
 
 `serve_http` and `export_metrics` accept a `Raft` or the node of an add-on, also in its blocking
 form. They use only its monitor, which gives the health and the report of the node to any thread. An
-object without a monitor raises ConfigError.
+object without a monitor raises TypeError.
 """
 
 from __future__ import annotations
 
 from raftify.api.monitor import NodeMonitor
-from raftify.errors import ConfigError
 
 
 def monitor_of(node: object) -> NodeMonitor:
@@ -17,5 +16,5 @@ def monitor_of(node: object) -> NodeMonitor:
     # `serve_http` calls this function on that loop.
     monitor = getattr(getattr(node, "__wrapped__", node), "monitor", None)
     if not isinstance(monitor, NodeMonitor):
-        raise ConfigError(f"pass a Raft or another node, not {node!r:.60}")
+        raise TypeError(f"pass a Raft or another node, not {node!r:.60}")
     return monitor

@@ -7,9 +7,10 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, Raft
+from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, MemStorage, Raft
 from raftify.errors import RaftifyError
 from tests.api.bad_values import KINDS
+from tests.support.machines import Tally
 
 Table = Mapping[str, Mapping[str, str]]
 
@@ -60,8 +61,8 @@ RAFT: Final[Table] = {
         "fsm": "fsm",
         "config": "config",
         "logger": "logger",
-        "listen_address": "address",
-        "peer_address": "address",
+        "listen_address": "own_address",
+        "peer_address": "own_address",
         "secret": "secret",
         "insecure": "flag",
         "transport": "transport",
@@ -69,7 +70,7 @@ RAFT: Final[Table] = {
     },
     "request_id": {
         "raft_addr": "address",
-        "peer_addr": "address",
+        "peer_addr": "members_address",
         "identity": "identity",
         "timeout": "timeout",
         "secret": "secret",
@@ -188,6 +189,7 @@ OTHER_ARGUMENTS: Final[Mapping[tuple[str, str], Mapping[str, Any]]] = {
     ("wait_for_member", "timeout"): {"node_id": 1},
     # Some values are valid addresses without a node. The default timeout would be 10 s.
     ("request_id", ""): {"timeout": 1.0},
+    ("create_client", ""): {"addr": "127.0.0.1:9"},
 }
 #: In seconds. A rejection takes much less time.
 DEADLINE: Final = 20.0
@@ -215,7 +217,7 @@ async def find_accepted_values(
     """Call `function` with each invalid value of each argument.
 
     All other arguments are valid. Return a description of each call that did not raise
-    RaftifyError.
+    TypeError for a wrong type, or RaftifyError for a wrong value.
     """
     problems = []
     signature = inspect.signature(function).parameters
@@ -227,8 +229,10 @@ async def find_accepted_values(
     for argument, kind in kinds.items():
         others = OTHER_ARGUMENTS.get((name, argument), OTHER_ARGUMENTS.get((name, ""), {}))
         for category, value in KINDS[kind].invalid():
+            if name == "bootstrap":  # a node takes these two objects, so each call needs new ones
+                others = {"log_storage": MemStorage.create(), "fsm": Tally()}
             outcome = await _outcome(function, {**required, **others, argument: value})
-            if not isinstance(outcome, RaftifyError):
+            if not isinstance(outcome, TypeError if category == "wrong_type" else RaftifyError):
                 problems.append(f"{name}({argument}={value!r:.60}), {category}: {outcome!r:.200}")
     return problems
 

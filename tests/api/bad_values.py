@@ -58,11 +58,14 @@ _ADDRESSES: Final = {
         "unix:/tmp/x:1", "http://a:1", "::1:1", _SURROGATE + ":1", "\x1b[2J:1",
     ),
 }  # fmt: skip
-_MEMBERS_WRONG: Final = (7, "12", b"12", {"1"}, [None], [b"1"], [1.5], [[1]], {1: None}, {1: 7})
+_MEMBERS_WRONG: Final = (
+    7, "12", b"12", {"1"}, [None], [b"1"], [1.5], [[1]], {1: None}, {1: 7},
+    [Peer(7, None)], [Peer("7", "a:1")], [Peer(7, "a:1", metadata="text")],  # type: ignore[arg-type]
+    [Peer(7, "a:1", store_id=7)],  # type: ignore[arg-type]
+)  # fmt: skip
 _MEMBERS_MALICIOUS: Final = (
     {0}, {-1}, {1 << 64}, [_HUGE], [1, 1], {7: "nowhere"}, {7: _SURROGATE + ":1"}, {0: "a:1"},
-    [Peer(7, None)], [Peer("7", "a:1")], [Peer(7, "a:1", metadata="text")],  # type: ignore[arg-type]
-    [Peer(7, "a:1", store_id=7)], [Peer(7, "a:1", metadata=b"x" * (1 << 20))],  # type: ignore[arg-type]
+    [Peer(7, "a:1", metadata=b"x" * (1 << 20))],
 )  # fmt: skip
 
 KINDS: Final[Mapping[str, Kind]] = {
@@ -101,6 +104,10 @@ KINDS: Final[Mapping[str, Kind]] = {
     "address": Kind(
         "127.0.0.1:9", **{**_ADDRESSES, "wrong_type": (None, *_ADDRESSES["wrong_type"])},
     ),
+    "own_address": Kind(None, **_ADDRESSES),
+    "members_address": Kind(
+        "127.0.0.1:9", **{**_ADDRESSES, "wrong_type": (None, 7, b"a:1", [7], Anything())},
+    ),
     "metadata": Kind(
         b"", (None, "text", 7, [b"x"], Anything()), oversized=(b"x" * (1 << 20),),
     ),
@@ -133,16 +140,19 @@ KINDS: Final[Mapping[str, Kind]] = {
     "text": Kind("", (None, 7, b"x", Anything())),
     "ids": Kind((), (None, 7, "12", {"1"}, [None], [1.5]), malicious=({0}, {-1}, [_HUGE], [7, 7])),
     "change": Kind(
-        None, (7, "add 7", b"\x08", [], {}, Anything()),
-        malicious=(
+        None,
+        (
+            7, "add 7", b"\x08", [], {}, Anything(),
             ConfChangeV2(changes=None),  # type: ignore[arg-type]
             ConfChangeV2(changes=("add",)),  # type: ignore[arg-type]
             ConfChangeV2(transition="auto"),  # type: ignore[arg-type]
             ConfChangeV2(context="text"),  # type: ignore[arg-type]
-            ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.ADD_NODE, 7),), context=b"\xff"),
-            ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.ADD_NODE, -1),)),
             ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.ADD_NODE, "7"),)),  # type: ignore[arg-type]
             ConfChangeV2(changes=(ConfChangeSingle("add", 7),)),  # type: ignore[arg-type]
+        ),
+        malicious=(
+            ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.ADD_NODE, 7),), context=b"\xff"),
+            ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.ADD_NODE, -1),)),
             ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.ADD_NODE, _HUGE),)),
         ),
     ),
@@ -164,7 +174,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     "caller": Kind(None, (7, "shop", ("shop", True))),
     "decoder": Kind(None, (7, "mine:Entry", [])),
     "addresses": Kind(
-        "127.0.0.1:9", (None, 7, b"a:1", [7], [None], Anything()), empty=("", [], [""]),
+        "127.0.0.1:9", (7, b"a:1", [7], [None], Anything()), empty=(None, "", [], [""]),
         oversized=("a" * 10_000 + ":1",), malicious=("nowhere", ["a:1", "b"], _SURROGATE + ":1"),
     ),
     "cluster_id": Kind("", (None, 7, b"x", [], Anything()), malicious=(_SURROGATE,)),

@@ -156,8 +156,17 @@ async def test_functions_without_a_node(
     assert "\n".join(await find_accepted_values(functions[name], name, FUNCTIONS[name])) == ""
 
 
-async def check_expressions(calls: list[str], instance: object, **names: object) -> None:
-    """Each call must raise ConfigError for each value of `bad`. One of them is `instance`."""
+def error_for(call: str, bad: object) -> type[Exception]:
+    """Return ConfigError if `bad` has the right type for `call`, and otherwise TypeError."""
+    is_timeout = isinstance(bad, int | float) and "timeout=bad" in call
+    is_address = isinstance(bad, str) and "serve_http(raft, bad)" in call
+    return ConfigError if is_timeout or is_address else TypeError
+
+
+async def check_expressions(
+    calls: list[str], instance: object, expected: Callable[[str, object], Any], **names: object
+) -> None:
+    """Each call must raise `expected(call, bad)` for each `bad`. One of them is `instance`."""
 
     async def run(call: str, bad: object) -> None:
         tools = {"serve_http": serve_http, "export_metrics": export_metrics}
@@ -167,7 +176,7 @@ async def check_expressions(calls: list[str], instance: object, **names: object)
 
     for call in calls:
         for bad in (object(), "text", -1, float("nan"), [None], instance):
-            with pytest.raises(ConfigError):
+            with pytest.raises(expected(call, bad)):
                 await run(call, bad)
 
 
@@ -182,7 +191,7 @@ async def test_sessions_and_monitoring(node: LocalNode) -> None:
         "export_metrics(bad)",
         "export_metrics(raft, bad).__enter__()",
     ]
-    await check_expressions(calls, Tally(), raft=node.raft)
+    await check_expressions(calls, Tally(), error_for, raft=node.raft)
 
 
 INVALID: list[Any] = [

@@ -206,7 +206,7 @@ async def test_a_proposal_above_the_limit_is_rejected(tmp_path: Path) -> None:
             with pytest.raises(ProposalTooLarge, match="allows 1000"):
                 await node.raft.propose(b"x" * 1001)
         assert await first_node.raft.propose(b"x" * 1000)
-        with pytest.raises(ConfigError, match="bytes"):
+        with pytest.raises(TypeError, match="bytes"):
             await first_node.raft.propose("text")  # type: ignore[call-overload]
 
 
@@ -325,10 +325,11 @@ async def test_quit_ends_all_pending_calls(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("timeout", [float("nan"), float("inf"), 0, -1, "5", True])
 async def test_invalid_timeouts_are_rejected(node: LocalNode, timeout: Any) -> None:
+    kind = TypeError if isinstance(timeout, str | bool) else ConfigError
     for call in (node.raft.read_index, node.raft.wait_for_leader, node.raft.make_snapshot):
-        with pytest.raises(ConfigError, match="timeout"):
+        with pytest.raises(kind, match="timeout"):
             await call(timeout=timeout)
-    with pytest.raises(ConfigError, match="timeout"):
+    with pytest.raises(kind, match="timeout"):
         await node.raft.propose(b"x", timeout=timeout)
 
 

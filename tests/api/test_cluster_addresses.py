@@ -75,9 +75,9 @@ async def test_a_node_never_reads_the_variable(
 ) -> None:
     monkeypatch.setenv("RAFTIFY_ADDRESS", "127.0.0.1:1")
     place: dict[str, Any] = {"address": "127.0.0.1:1", "cluster": None, "data_dir": tmp_path}
-    with pytest.raises(ConfigError, match="cluster must be a list"):
+    with pytest.raises(TypeError, match="cluster must be a list"):
         Raft.open(Tally(), **place)
-    with pytest.raises(ConfigError, match="peer_addr must be"):
+    with pytest.raises(TypeError, match="peer_addr must be"):
         await Raft.request_id("127.0.0.1:2", place["cluster"], timeout=1)
     with pytest.raises(SystemExit):
         make_parser().parse_args(

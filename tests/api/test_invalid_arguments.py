@@ -61,24 +61,24 @@ async def bootstrap(**replaced: Any) -> Raft:
 
 @pytest.mark.real
 @pytest.mark.parametrize(
-    ("invalid", "message"),
+    ("invalid", "message", "kind"),
     [
-        ({"node_id": 0}, "node id"),
-        ({"node_id": "1"}, "node id"),
-        ({"node_id": -1}, "node id"),
-        ({"raft_addr": "nowhere"}, "address"),
-        ({"raft_addr": 7}, "address"),
-        ({"log_storage": "./logs"}, "log_storage"),
-        ({"fsm": object()}, "fsm"),
-        ({"fsm": Tally}, "fsm"),
-        ({"config": {"tick_interval": 1}}, "config"),
-        ({"logger": "stderr"}, "logger"),
+        ({"node_id": 0}, "node id", ConfigError),
+        ({"node_id": "1"}, "node id", TypeError),
+        ({"node_id": -1}, "node id", ConfigError),
+        ({"raft_addr": "nowhere"}, "address", ConfigError),
+        ({"raft_addr": 7}, "address", TypeError),
+        ({"log_storage": "./logs"}, "log_storage", TypeError),
+        ({"fsm": object()}, "fsm", TypeError),
+        ({"fsm": Tally}, "fsm", TypeError),
+        ({"config": {"tick_interval": 1}}, "config", TypeError),
+        ({"logger": "stderr"}, "logger", TypeError),
     ],
 )
 async def test_invalid_arguments_of_bootstrap_are_rejected(
-    invalid: dict[str, Any], message: str
+    invalid: dict[str, Any], message: str, kind: type[Exception]
 ) -> None:
-    with pytest.raises(ConfigError, match=message):
+    with pytest.raises(kind, match=message):
         await bootstrap(**invalid)
 
 
@@ -160,9 +160,9 @@ async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
             await raft.change_config(ConfChangeV2(changes=(add,)))
         with pytest.raises(ConfChangeRejected, match="node 1 has it"):
             await raft.change_config(ConfChangeV2(changes=(add,)), {7: cluster.nodes[1].address})
-        with pytest.raises(ConfigError):
+        with pytest.raises(TypeError):
             await raft.change_config("add 7")  # type: ignore[arg-type]  # invalid on purpose
-        with pytest.raises(ConfigError, match="bytes"):
+        with pytest.raises(TypeError, match="bytes"):
             await raft.propose(None)  # type: ignore[call-overload]  # likewise
         with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
             await raft.transfer_leader(9)
@@ -175,16 +175,16 @@ async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("invalid", [5, b"logs", ["logs"]])
 def test_an_invalid_log_directory_is_rejected(invalid: Any) -> None:
-    with pytest.raises(ConfigError, match="log_dir"):
+    with pytest.raises(TypeError, match="log_dir"):
         LmdbStorage.create(invalid)
 
 
 def test_an_invalid_config_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="must be a Config"):
+    with pytest.raises(TypeError, match="must be a Config"):
         LmdbStorage.create(tmp_path, {"cluster_id": "x"})  # type: ignore[arg-type]  # invalid on purpose
 
 
 @pytest.mark.parametrize("invalid", [None, 5, [5], []])
 def test_a_client_without_an_address_is_rejected(invalid: Any) -> None:
-    with pytest.raises(ConfigError):
+    with pytest.raises(TypeError if invalid else ConfigError):
         create_client(invalid)

@@ -94,7 +94,7 @@ async def test_a_callback_is_called_again_after_an_exception(
             await work.close()
         assert [event for event, _ in recorder.events] == ["broken", "start", "cancelled", "stop"]
         assert "on_leader_change callback failed in term" in caplog.text
-        with pytest.raises(ConfigError, match="a function that takes the term"):
+        with pytest.raises(TypeError, match="a function that takes the term"):
             node.raft.on_leader_change(None)  # type: ignore[arg-type]
 
 
@@ -116,5 +116,5 @@ async def test_a_former_leader_cannot_propose_with_its_old_term(tmp_path: Path) 
             await leader.raft.propose(b"e4", term=term)
         assert set(leader.machine.counts) == {"e1"}
         for invalid in (0, -1, True, 1.5):
-            with pytest.raises(ConfigError, match="term"):
+            with pytest.raises(ConfigError if type(invalid) is int else TypeError, match="term"):
                 await leader.raft.propose(b"e5", term=invalid)  # type: ignore[arg-type]

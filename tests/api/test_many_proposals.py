@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.errors import ConfigError, NodeStopped, NoLeader, OutcomeUnknown, ProposalTooLarge
+from raftify.errors import NodeStopped, NoLeader, OutcomeUnknown, ProposalTooLarge
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.simulation import simulated
@@ -46,7 +46,7 @@ async def test_a_failed_entry_raises(cluster: SimulatedCluster) -> None:
 
 
 async def test_nothing_is_proposed_if_one_argument_is_invalid(node: LocalNode) -> None:
-    with pytest.raises(ConfigError, match="not str"):
+    with pytest.raises(TypeError, match="not str"):
         await node.raft.propose_many([b"e1", "e2"])  # type: ignore[list-item]
     assert await node.raft.propose_many([]) == []
     assert await node.raft.propose(b"e1") == b"e1:1"
@@ -72,7 +72,7 @@ async def test_propose_nowait(node: LocalNode) -> None:
     index = (await node.raft.wait(10).until(lambda _: node.machine.counts["e1"] == 1)).applied
     assert index > 0
     assert await proposal == b"e1:1"
-    with pytest.raises(ConfigError):
+    with pytest.raises(TypeError):
         node.raft.propose_nowait(7)  # type: ignore[arg-type]
 
 

@@ -140,7 +140,7 @@ class TestLimitsForDataOfNonMembers:
 @pytest.mark.real
 async def test_invalid_tickets_are_rejected(node: LocalNode) -> None:
     for invalid in (None, 5, "ticket", [None]):
-        with pytest.raises(ConfigError, match="tickets"):
+        with pytest.raises(TypeError, match="tickets"):
             await node.raft.join_cluster(invalid)  # type: ignore[arg-type]  # invalid on purpose
 
 

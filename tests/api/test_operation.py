@@ -54,7 +54,7 @@ async def test_a_failed_query_does_not_stop_the_node(tmp_path: Path) -> None:
             await node.raft.query(b"broken")
         with pytest.raises(QueryFailed, match="returned str, not bytes"):
             await node.raft.query(b"text")
-        with pytest.raises(ConfigError, match="a query must be bytes"):
+        with pytest.raises(TypeError, match="a query must be bytes"):
             await node.raft.query("e")  # type: ignore[call-overload]
         async with create_client(node.address) as client:
             with pytest.raises(QueryFailed, match="failed"):

@@ -229,7 +229,7 @@ def test_leader_work_makes_calls_and_is_cancelled(raft: blocking.Raft[Inverse]) 
         assert [events.get(), events.get()] == [("end", 10), ("stop", 10)]
     threads[0].join(30)
     assert not threads[0].is_alive()
-    with pytest.raises(ConfigError, match="without `async`"):
+    with pytest.raises(TypeError, match="without `async`"):
         raft.on_leader_change(asyncio.sleep)
 
 

@@ -132,7 +132,7 @@ async def test_invalid_arguments_are_rejected_without_a_request() -> None:
     cluster = FakeCluster()
     async with cluster.client() as client:
         for voters, message in (((), "at least one voter"), ([1, 1], "twice"), ("12", "node ids")):
-            with pytest.raises(ConfigError, match=message):
+            with pytest.raises(TypeError if voters == "12" else ConfigError, match=message):
                 await client.change_membership(voters)  # type: ignore[arg-type]
         with pytest.raises(ConfigError, match="members is empty"):
             await client.initialize({})

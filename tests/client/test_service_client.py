@@ -58,24 +58,25 @@ async def test_valid_types_of_proposals() -> None:
 @virtual_time
 async def test_invalid_types_of_proposals_are_rejected(data: object) -> None:
     async with FakeCluster().client() as client:
-        with pytest.raises(ConfigError, match=f"not {type(data).__name__}: encode it first"):
+        with pytest.raises(TypeError, match=f"not {type(data).__name__}: encode it first"):
             await client.propose(data)  # type: ignore[call-overload]
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), True, "5"])
 def test_invalid_timeouts_are_rejected(timeout: float) -> None:
-    with pytest.raises(ConfigError, match="timeout"):
+    kind = TypeError if type(timeout) in (bool, str) else ConfigError
+    with pytest.raises(kind, match="timeout"):
         create_client("10.0.0.1:1", timeout=timeout)
 
     @virtual_time
     async def scenario() -> None:
         async with FakeCluster().client() as client:
-            with pytest.raises(ConfigError, match="timeout"):
+            with pytest.raises(kind, match="timeout"):
                 await client.propose(b"x", timeout=timeout)
-            with pytest.raises(ConfigError, match="timeout"):
+            with pytest.raises(kind, match="timeout"):
                 await client.read_index(timeout=timeout)
-            with pytest.raises(ConfigError, match="timeout"):
-                await client.inspect(timeout=timeout)
+            with pytest.raises(kind, match="timeout"):
+                await client.admin.inspect(timeout=timeout)
 
     scenario()
 

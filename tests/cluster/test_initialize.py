@@ -112,23 +112,29 @@ async def test_a_joining_node_cannot_be_initialized(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("members", "message"),
+    ("members", "message", "kind"),
     [
-        ({}, "members is empty"),
-        ({2: "127.0.0.1:9"}, "not this node, 1"),
-        ({1: "127.0.0.1:9"}, "could not connect to it"),
-        ({1: "nowhere"}, "address"),
-        ({1: 7}, "address"),
-        ({"1": "127.0.0.1:9"}, "node id"),
-        ([1, 2], "members must be"),
-        (None, "members must be"),
-        ({1: Peer(2, "127.0.0.1:9")}, "differs from its key"),
-        ({1: Peer(1, "127.0.0.1:9", initial_role=InitialRole.LEARNER)}, "only learners"),
+        ({}, "members is empty", ConfigError),
+        ({2: "127.0.0.1:9"}, "not this node, 1", ConfigError),
+        ({1: "127.0.0.1:9"}, "could not connect to it", ConfigError),
+        ({1: "nowhere"}, "address", ConfigError),
+        ({1: 7}, "address", TypeError),
+        ({"1": "127.0.0.1:9"}, "node id", TypeError),
+        ([1, 2], "members must be", TypeError),
+        (None, "members must be", TypeError),
+        ({1: Peer(2, "127.0.0.1:9")}, "differs from its key", ConfigError),
+        (
+            {1: Peer(1, "127.0.0.1:9", initial_role=InitialRole.LEARNER)},
+            "only learners",
+            ConfigError,
+        ),
     ],
 )
-async def test_invalid_members_are_rejected(tmp_path: Path, members: object, message: str) -> None:
+async def test_invalid_members_are_rejected(
+    tmp_path: Path, members: object, message: str, kind: type[Exception]
+) -> None:
     async with LocalCluster(tmp_path) as cluster:
         (node,), _ = start_waiting(cluster, 1)
-        with pytest.raises(ConfigError, match=message):
+        with pytest.raises(kind, match=message):
             await node.raft.initialize(members)  # type: ignore[arg-type]
         assert node.raft.storage().last_index() == 0

@@ -126,20 +126,22 @@ async def test_add_peer_and_add_peers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("voters", "message"),
+    ("voters", "message", "kind"),
     [
-        ((), "at least one voter"),
-        ({0}, "node id"),
-        ([1, 1], "twice"),
-        ([1, 2, 2], "twice"),
-        ("12", "voters must be node ids"),
-        (7, "voters must be node ids"),
-        ({2: "nowhere"}, "address"),
-        ({"1"}, "node id"),
+        ((), "at least one voter", ConfigError),
+        ({0}, "node id", ConfigError),
+        ([1, 1], "twice", ConfigError),
+        ([1, 2, 2], "twice", ConfigError),
+        ("12", "voters must be node ids", TypeError),
+        (7, "voters must be node ids", TypeError),
+        ({2: "nowhere"}, "address", ConfigError),
+        ({"1"}, "node id", TypeError),
     ],
 )
-async def test_invalid_voters_are_rejected(node: LocalNode, voters: object, message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+async def test_invalid_voters_are_rejected(
+    node: LocalNode, voters: object, message: str, kind: type[Exception]
+) -> None:
+    with pytest.raises(kind, match=message):
         await node.raft.change_membership(voters)  # type: ignore[arg-type]
     with pytest.raises(ConfChangeRejected, match="contains no address for node 2"):
         await node.raft.change_membership({1, 2})

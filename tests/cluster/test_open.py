@@ -25,34 +25,48 @@ VALID: dict[str, Any] = {"address": "127.0.0.1:7171", "cluster": ["127.0.0.1:717
 
 
 @pytest.mark.parametrize(
-    ("wrong", "message"),
+    ("wrong", "message", "kind"),
     [
-        ({"address": "nowhere"}, "nowhere"),
-        ({"address": "0.0.0.0:7171"}, "does not identify a machine"),
-        ({"cluster": ["127.0.0.1:7171", "0:7171"]}, "cluster 0:7171 does not identify"),
-        ({"peer_address": "[::0]:7172"}, "does not identify a machine"),
-        ({"cluster": []}, "cluster is empty"),
-        ({"cluster": 5}, "cluster must be a list"),
-        ({"cluster": ["a b"]}, "a b"),
-        ({"initial_size": 0}, "initial_size"),
-        ({"initial_size": "3"}, "initial_size"),
-        ({"name": ""}, "name"),
-        ({"name": "a\nb"}, "name"),
-        ({"create": "no"}, "create"),
-        ({"rejoin": 1}, "rejoin"),
-        ({"data_dir": ""}, "data_dir"),
-        ({"data_dir": 5}, "data_dir"),
-        ({"listen_address": "here"}, "here"),
-        ({"config": {}}, "config must be a Config"),
-        ({"config": Config(initial_peers=Peers({1: "a:1"}))}, "initial_peers has no effect"),
-        ({"config": Config(log_dir="elsewhere")}, "log_dir has no effect"),
-        ({"config": Config(lmdb_map_size=1 << 30), "backend": "rocksdb"}, "size has no effect"),
+        ({"address": "nowhere"}, "nowhere", ConfigError),
+        ({"address": "0.0.0.0:7171"}, "does not identify a machine", ConfigError),
+        (
+            {"cluster": ["127.0.0.1:7171", "0:7171"]},
+            "cluster 0:7171 does not identify",
+            ConfigError,
+        ),
+        ({"peer_address": "[::0]:7172"}, "does not identify a machine", ConfigError),
+        ({"cluster": []}, "cluster is empty", ConfigError),
+        ({"cluster": 5}, "cluster must be a list", TypeError),
+        ({"cluster": ["a b"]}, "a b", ConfigError),
+        ({"initial_size": 0}, "initial_size", ConfigError),
+        ({"initial_size": "3"}, "initial_size", TypeError),
+        ({"name": ""}, "name", ConfigError),
+        ({"name": "a\nb"}, "name", ConfigError),
+        ({"create": "no"}, "create", TypeError),
+        ({"rejoin": 1}, "rejoin", TypeError),
+        ({"data_dir": ""}, "data_dir", ConfigError),
+        ({"data_dir": 5}, "data_dir", TypeError),
+        ({"listen_address": "here"}, "here", ConfigError),
+        ({"config": {}}, "config must be a Config", TypeError),
+        (
+            {"config": Config(initial_peers=Peers({1: "a:1"}))},
+            "initial_peers has no effect",
+            ConfigError,
+        ),
+        ({"config": Config(log_dir="elsewhere")}, "log_dir has no effect", ConfigError),
+        (
+            {"config": Config(lmdb_map_size=1 << 30), "backend": "rocksdb"},
+            "size has no effect",
+            ConfigError,
+        ),
     ],
 )
-async def test_invalid_arguments(wrong: dict[str, Any], message: str, tmp_path: Path) -> None:
+async def test_invalid_arguments(
+    wrong: dict[str, Any], message: str, kind: type[Exception], tmp_path: Path
+) -> None:
     """They raise before anything is created."""
     data_dir = tmp_path / "data"
-    with pytest.raises(ConfigError, match=message):
+    with pytest.raises(kind, match=message):
         async with Raft.open(Tally(), **{**VALID, "data_dir": data_dir, **wrong}):
             raise AssertionError("the node was started")
     assert not data_dir.exists()
@@ -87,7 +101,7 @@ async def test_a_default_path_stays_one_in_another_working_directory(
 
 async def test_the_state_machine_is_checked(tmp_path: Path) -> None:
     machine: Any = object()
-    with pytest.raises(ConfigError, match="AbstractStateMachine"):
+    with pytest.raises(TypeError, match="AbstractStateMachine"):
         async with Raft.open(machine, data_dir=tmp_path / "data", **VALID):
             raise AssertionError("the node was started")
 

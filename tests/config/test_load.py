@@ -141,7 +141,7 @@ def test_all_problems_are_reported_together(tmp_path: Path) -> None:
             '[[initial_peers]]\nnode_id = 1\naddress = "a:1"\nport = 2',
             "unknown key 'port' of a peer",
         ),
-        ('[[initial_peers]]\nnode_id = "1"\naddress = "a:1"', "a node id must be an integer"),
+        ('[[initial_peers]]\nnode_id = "1"\naddress = "a:1"', "a node id must be a whole number"),
         ('[[initial_peers]]\nnode_id = 1\naddress = "a"', "invalid address"),
         ('[[initial_peers]]\nnode_id = 1\naddress = "a:1"\nrole = "king"', "one of voter, learner"),
         ("raft_config = 3", "raft_config must be a table of settings"),

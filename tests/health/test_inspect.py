@@ -7,7 +7,6 @@ from typing import Self
 import pytest
 
 from raftify import AbstractLogEntry, create_client
-from raftify.errors import ConfigError
 from raftify.health.report import LAST_ENTRIES
 from tests.support.local_cluster import LocalNode
 
@@ -44,7 +43,7 @@ async def test_the_last_entries_are_decoded(node: LocalNode) -> None:
     plain = node.raft.inspect().last_entries
     assert plain[-1].data_hex == b"none".hex()
     assert not any(item.text or item.decode_error for item in plain)
-    with pytest.raises(ConfigError, match="decoder"):
+    with pytest.raises(TypeError, match="decoder"):
         node.raft.inspect(decoder="Number")  # type: ignore[arg-type]
     async with create_client(node.address) as client:
         assert not (await client.inspect()).last_entries

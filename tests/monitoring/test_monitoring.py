@@ -244,9 +244,9 @@ async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.Mon
         enter = stack.enter_async_context
         with export_metrics(raft), pytest.raises(ConfigError, match="export it once"):
             stack.enter_context(export_metrics(raft))
-        with pytest.raises(ConfigError, match="pass a Raft"):
+        with pytest.raises(TypeError, match="pass a Raft"):
             await enter(serve_http(http, http))
-        with pytest.raises(ConfigError, match="pass a Raft"):
+        with pytest.raises(TypeError, match="pass a Raft"):
             await enter(serve_http(create_client(http), http))
         with pytest.raises(ConfigError, match="port"):
             await enter(serve_http(raft, "9171"))

@@ -12,7 +12,7 @@ import pytest
 
 from raftify.api.raft import Raft
 from raftify.core.types import Role
-from raftify.errors import ConfChangeRejected, ConfigError, NodeStopped, NoLeader, OutcomeUnknown
+from raftify.errors import ConfChangeRejected, NodeStopped, NoLeader, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import membership, simulated, tally
 
@@ -261,7 +261,7 @@ async def test_a_target_that_stops_during_its_election_passes_the_leadership_on(
 @simulated()
 async def test_an_invalid_handover_argument_is_rejected(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
-    with pytest.raises(ConfigError, match="handover"):
+    with pytest.raises(TypeError, match="handover"):
         await leader.raft.quit(handover="no")  # type: ignore[arg-type]
     assert leader.running
 

@@ -193,7 +193,7 @@ class ArchiveReader:
         """Open the archive in `directory`.
 
         Raises:
-            ConfigError: `directory` is not a path.
+            ConfigError: `directory` is an invalid path.
             NotALogDirectory: `directory` has no archive.
             StorageError: it cannot be read.
         """

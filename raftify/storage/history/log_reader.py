@@ -35,7 +35,6 @@ from raftify.concurrency.files import reject_links
 from raftify.core.types import Entry, HardState, Snapshot
 from raftify.errors import (
     Compacted,
-    ConfigError,
     NotALogDirectory,
     SnapshotOutOfDate,
     StorageCorrupted,
@@ -84,7 +83,7 @@ class LogReader:
         """Open the log directory at `path`.
 
         Raises:
-            ConfigError: `path` is not a path.
+            ConfigError: `path` is an invalid path.
             NotALogDirectory: the directory has no log.
             StorageCorrupted: the log is corrupted.
             StorageLocked: this process already has the log open. LMDB does not support to open it
@@ -178,7 +177,7 @@ class LogReader:
         for name, value in (("low", low), ("high", high)):
             index: object = value
             if index is not None and (isinstance(index, bool) or not isinstance(index, int)):
-                raise ConfigError(f"{name} must be an index, not {index!r:.60}")
+                raise TypeError(f"{name} must be an index, not {index!r:.60}")
         low = self.first_index if low is None else low
         high = self.last_index + 1 if high is None else high
         self._contents.state.check_range(low, high)

@@ -51,7 +51,7 @@ from raftify.concurrency.files import reject_links
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
 from raftify.config import Config
 from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, EntryType, RaftState, Snapshot
-from raftify.errors import ConfigError, StorageError, StorageFull
+from raftify.errors import StorageError, StorageFull
 from raftify.errors.arguments import user_path
 from raftify.errors.text import line_logger
 from raftify.peers import Membership
@@ -193,9 +193,9 @@ class RecordStorage(StableStorage):
         """Implement `create` of the subclasses: check the arguments and open the log `name`."""
         config = Config() if config is None else config
         if not isinstance(config, Config):
-            raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+            raise TypeError(f"config must be a Config, not {type(config).__name__}")
         if logger is not None and not isinstance(logger, logging.Logger | logging.LoggerAdapter):
-            raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
+            raise TypeError(f"logger must be a logging.Logger, not {type(logger).__name__}")
         logger = line_logger(logger or logging.getLogger("raftify.storage"))
         path = user_path("log_dir", config.log_dir if log_dir is None else log_dir)
         if config.archive_compacted_logs:

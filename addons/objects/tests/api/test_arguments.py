@@ -1,4 +1,4 @@
-"""Invalid arguments of replicated objects raise ConfigError."""
+"""Invalid arguments of replicated objects raise ConfigError, or the framework's TypeError."""
 
 from __future__ import annotations
 
@@ -49,7 +49,15 @@ async def test_invalid_arguments(tmp_path: Path) -> None:
 
     names = {name: getattr(raftify_objects, name) for name in raftify_objects.__all__}
     async with raftify_objects.Node(Bank, **place) as node:
-        await check_expressions(CALLS, Bank(), Bank=Bank, place=place, node=node, **names)
+        await check_expressions(
+            CALLS,
+            Bank(),
+            lambda *_: (raftify.ConfigError, TypeError),
+            Bank=Bank,
+            place=place,
+            node=node,
+            **names,
+        )
 
 
 def test_the_package_exports_the_errors_of_the_guide() -> None:

@@ -86,5 +86,5 @@ async def test_a_node_never_reads_the_variable(
     monkeypatch.setenv("RAFTIFY_ADDRESS", "127.0.0.1:1")
     place: dict[str, Any] = {"address": "127.0.0.1:1", "cluster": None, "data_dir": tmp_path}
     node = Node(Bank, **place)
-    with pytest.raises(ConfigError, match="cluster must be a list"):
+    with pytest.raises(TypeError, match="cluster must be a list"):
         await node.__aenter__()

@@ -261,7 +261,7 @@ def test_a_damaged_file_is_refused(
 def test_invalid_arguments(backup: Path, tmp_path: Path) -> None:
     invalid: list[tuple[Any, Any]] = [(Shop(), backup), (backup, Shop), (Shop, 7), (Shop, "")]
     for state, path in invalid:
-        with pytest.raises(ConfigError):
+        with pytest.raises(TypeError if path == 7 else ConfigError):
             open_backup(state, path)
     for path in (tmp_path / "missing", tmp_path):
         with pytest.raises(StorageError):

@@ -288,7 +288,7 @@ async def test_a_request_can_be_a_task_or_a_coroutine(
 async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
     leadership, text = calls_of((await cluster.leader()).raft).leadership(1), cast("Any", "text")
     for data, use_reserve in ((text, False), (b"", text)):
-        with pytest.raises(ConfigError):
+        with pytest.raises(TypeError):
             await leadership.append(data, use_reserve=use_reserve)
 
 

@@ -190,5 +190,5 @@ def test_forged_bytes_fail_alone() -> None:
 
 @pytest.mark.parametrize("key", ["", "é" * 128, "\ud800", b"k"], ids=range(4))
 def test_an_invalid_key_is_refused(key: Any) -> None:
-    with pytest.raises(ConfigError, match=r"^key "):
+    with pytest.raises(ConfigError if isinstance(key, str) else TypeError, match=r"^key "):
         Client(Orders, cluster="a:1").with_options(key=key)

@@ -211,7 +211,6 @@ def needs_argument(self: object, number: int) -> None: ...
         (lambda: Cron("* * * * *", "Berlin"), "unknown time zone 'Berlin'"),
         (lambda: Cron("* * * * *", "Europe"), "unknown time zone"),
         (lambda: Cron("* * * * *", "../UTC"), "unknown time zone"),
-        (lambda: Cron("* * * * *", ZoneInfo("UTC")), "zone must be a string"),  # type: ignore[arg-type]
         (lambda: periodic(60), "every must be a timedelta"),  # type: ignore[arg-type]
         (lambda: periodic(MINUTE / 1000), "at least 0.1 s"),
         (lambda: command(every=MINUTE)(needs_argument), "give them defaults"),
@@ -220,6 +219,11 @@ def needs_argument(self: object, number: int) -> None: ...
 def test_an_invalid_period_is_explained(mistake: Callable[[], Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         mistake()
+
+
+def test_a_zone_must_be_a_string() -> None:
+    with pytest.raises(TypeError, match="zone must be a string"):
+        Cron("* * * * *", ZoneInfo("UTC"))  # type: ignore[arg-type]
 
 
 def test_the_stored_period_has_the_next_run_of_the_leaders_release() -> None:

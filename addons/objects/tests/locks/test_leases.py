@@ -29,7 +29,7 @@ from raftify_objects.locks.backend import LOGGER
 async def test_invalid_arguments(site: Site) -> None:
     names: list[Any] = ["", None, b"a", "\ud800"]
     for name in names:
-        with pytest.raises(ConfigError, match="name"):
+        with pytest.raises(ConfigError if isinstance(name, str) else TypeError, match="name"):
             site.lock(name)
     for option in ("ttl", "wait"):
         for value in (-1, math.inf, math.nan, True, "1"):

@@ -10,8 +10,8 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 import raftify.blocking
-from raftify import export_metrics, serve_http
-from raftify.errors import ConfigError, RaftifyError
+from raftify.errors import RaftifyError
+from raftify.monitoring import export_metrics, serve_http
 from raftify_objects import Client, Locks, Node, blocking
 from tests.monitoring.test_monitoring import statuses
 from tests.support.http import until
@@ -56,5 +56,5 @@ async def test_a_node_exports_the_metrics_of_its_jobs(tmp_path: Path) -> None:
 
 
 def test_a_client_has_no_metrics() -> None:
-    with pytest.raises(ConfigError, match="pass a Raft"):
+    with pytest.raises(TypeError, match="pass a Raft"):
         export_metrics(Client(Locks, cluster="a:1"))

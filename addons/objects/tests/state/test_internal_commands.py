@@ -9,7 +9,7 @@ import pytest
 
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated
 from raftify.callers import Caller
-from raftify.errors import ConfigError, PermissionDenied
+from raftify.errors import PermissionDenied
 from raftify_objects import Client, State, Table, command, context, query
 from raftify_objects.prefixes import ADMINISTRATOR_PREFIX
 from raftify_objects.state.definition import definition_of
@@ -112,5 +112,5 @@ def test_an_override_stays_internal_unless_it_says_otherwise() -> None:
 
     commands = definition_of(Branch).commands
     assert [name for name, method in commands.items() if method.is_internal] == ["paid"]
-    with pytest.raises(ConfigError, match="internal"):
+    with pytest.raises(TypeError, match="internal"):
         command(internal="yes")  # type: ignore[call-overload]
