@@ -1,7 +1,7 @@
 """`RaftServiceClient`: access to a cluster for programs that are not members.
 
-`create_client` checks its arguments, and returns a client that connects at its first call. The
-calls differ in the node that they use:
+The constructor checks its arguments, and the client connects at its first call. The calls differ in
+the node that they use:
 
 - Proposals, linearizable reads and changes of the membership go to the leader. They are repeated
   until their deadline after a temporary failure that had no effect. After an unknown outcome, a
@@ -43,7 +43,7 @@ from raftify.client.spread_reads import SpreadReads
 from raftify.client.stale_reads import StaleReads
 from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.tasks import Deadline
-from raftify.config import Config, TlsConfig
+from raftify.config import Config
 from raftify.config.load import ADDRESS_VARIABLE
 from raftify.config.protection import Secrets, with_arguments, with_environment
 from raftify.core.types import INVALID_ID, Message
@@ -85,66 +85,6 @@ from raftify.wire.report import Metrics, NodeReport, metrics_fields
 T = TypeVar("T")
 
 
-def create_client(
-    addr: str | Iterable[str] | None = None,
-    *,
-    timeout: float | None = None,
-    cluster_id: str = "",
-    secret: Secrets | None = None,
-    insecure: bool = False,
-    config: Config | None = None,
-    connect: Connect = connect_over_grpc,
-    source: random.Random | None = None,
-) -> RaftServiceClient:
-    """Create a client of the cluster to which the node at `addr` belongs.
-
-    The client finds the leader and the other members itself. Several addresses let it start while
-    some members are down. If it cannot reach the leader, another member forwards its calls. It
-    connects at the first call, so an unreachable address causes an error only then. Use the client
-    as an async context manager, or call `close()` at the end. The result can also be awaited, as in
-    raftify for Rust. That returns the same client.
-
-    Args:
-        addr: `host:port` of one or more members, as a list or as a string with commas. By default
-            from RAFTIFY_ADDRESS, in which the port 7171 can be omitted, as for `raftify-cli`.
-        timeout: default timeout of a call in seconds, including all retries. By default it is
-            `Config.proposal_timeout`, and for a change of the membership or of the leader
-            `Config.conf_change_request_timeout`.
-        cluster_id: reject nodes of other clusters; by default `Config.cluster_id`. If neither is
-            set, the first node that answers decides.
-        secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
-        insecure: ignore these two variables, to call a cluster without a secret.
-        config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, `spread_reads`, the
-            timeouts of calls, and the sizes of messages. It accepts the settings for nodes, so that
-            a program can use one `Config` for both.
-        connect: opens a connection to a node; for tests.
-        source: random source of the retry delays; for tests.
-
-    Raises:
-        ConfigError: an argument is invalid.
-    """
-    if addr is None:
-        seeds = _addresses_from_environment()
-    else:
-        seeds = [Address.parse(each) for each in split_addresses("the cluster's address", addr)]
-    settings = with_arguments(config, secret, insecure=insecure)
-    if connect is connect_over_grpc:
-        settings = with_environment(settings)
-    if not callable(connect):
-        raise TypeError(f"connect must be a function of an address, not {connect!r:.60}")
-    if source is not None and not isinstance(source, random.Random):
-        raise TypeError(f"source must be a random.Random, not {source!r:.60}")
-    return RaftServiceClient(
-        EndpointTracker(seeds, settings, connect, _wanted_cluster(cluster_id, settings)),
-        timeout=checked_seconds(timeout, settings.proposal_timeout),
-        change_timeout=checked_seconds(timeout, settings.conf_change_request_timeout),
-        attempt_timeout=settings.request_timeout,
-        source=source if source is not None else random.Random(),
-        tls=settings.tls,
-        spread_reads=settings.spread_reads,
-    )
-
-
 def _addresses_from_environment() -> list[Address]:
     """Return the addresses in RAFTIFY_ADDRESS. They mean the same as for `raftify-cli`."""
     value = os.environ.get(ADDRESS_VARIABLE)
@@ -174,7 +114,13 @@ def _wanted_cluster(argument: str, config: Config) -> str:
 
 
 class RaftServiceClient(MembershipChanges):
-    """A client of one cluster, created by `create_client`.
+    """A client of the cluster to which the node at `addr` belongs. `create_client` is an alias.
+
+    The client finds the leader and the other members itself. Several addresses let it start while
+    some members are down. If it cannot reach the leader, another member forwards its calls. It
+    connects at the first call, so an unreachable address causes an error only then. Use the client
+    as an async context manager, or call `close()` at the end. The object can also be awaited, as in
+    raftify for Rust. That returns the same client.
 
     Its connections belong to one event loop at a time, so create a client for each thread. In the
     next event loop, for example in the next call of `asyncio.run`, it connects again.
@@ -195,27 +141,62 @@ class RaftServiceClient(MembershipChanges):
 
     `timeout` is in seconds and covers the whole call. Cancelling a call ends the waiting, not the
     request. Concurrent calls share one connection to each node.
+
+    Args:
+        addr: `host:port` of one or more members, as a list or as a string with commas. By default
+            from RAFTIFY_ADDRESS, in which the port 7171 can be omitted, as for `raftify-cli`.
+        timeout: default timeout of a call in seconds, including all retries. By default it is
+            `Config.proposal_timeout`, and for a change of the membership or of the leader
+            `Config.conf_change_request_timeout`.
+        cluster_id: reject nodes of other clusters; by default `Config.cluster_id`. If neither is
+            set, the first node that answers decides.
+        secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
+        insecure: ignore these two variables, to call a cluster without a secret.
+        config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, `spread_reads`, the
+            timeouts of calls, and the sizes of messages. It accepts the settings for nodes, so that
+            a program can use one `Config` for both.
+        connect: opens a connection to a node; for tests.
+        source: random source of the retry delays; for tests.
+
+    Raises:
+        ConfigError: an argument is invalid.
     """
 
     def __init__(
         self,
-        endpoints: EndpointTracker,
+        addr: str | Iterable[str] | None = None,
         *,
-        timeout: float,
-        change_timeout: float,
-        attempt_timeout: float,
-        source: random.Random,
-        tls: TlsConfig | None = None,
-        spread_reads: bool = False,
+        timeout: float | None = None,
+        cluster_id: str = "",
+        secret: Secrets | None = None,
+        insecure: bool = False,
+        config: Config | None = None,
+        connect: Connect = connect_over_grpc,
+        source: random.Random | None = None,
     ) -> None:
-        self._tls = tls
+        if addr is None:
+            seeds = _addresses_from_environment()
+        else:
+            seeds = [Address.parse(each) for each in split_addresses("the cluster's address", addr)]
+        settings = with_arguments(config, secret, insecure=insecure)
+        if connect is connect_over_grpc:
+            settings = with_environment(settings)
+        if not callable(connect):
+            raise TypeError(f"connect must be a function of an address, not {connect!r:.60}")
+        if source is not None and not isinstance(source, random.Random):
+            raise TypeError(f"source must be a random.Random, not {source!r:.60}")
+        source = source if source is not None else random.Random()
+        endpoints = EndpointTracker(seeds, settings, connect, _wanted_cluster(cluster_id, settings))
+        self._tls = settings.tls
         self._endpoints = endpoints
-        self._timeout = timeout
-        self._default_change_timeout = change_timeout
-        self._attempt_timeout = attempt_timeout
+        self._timeout = checked_seconds(timeout, settings.proposal_timeout)
+        self._default_change_timeout = checked_seconds(
+            timeout, settings.conf_change_request_timeout
+        )
+        self._attempt_timeout = settings.request_timeout
         self._random = source
         self._guard = CrashGuard(endpoints)
-        self._spread = SpreadReads(endpoints, source) if spread_reads else None
+        self._spread = SpreadReads(endpoints, source) if settings.spread_reads else None
         self._stale = StaleReads(endpoints, source)
 
     def __await__(self) -> Generator[object, None, Self]:
@@ -664,6 +645,10 @@ class RaftServiceClient(MembershipChanges):
 
     def _change_timeout(self, timeout: float | None) -> float:
         return checked_seconds(timeout, self._default_change_timeout)
+
+
+#: The name in raftify for Rust.
+create_client = RaftServiceClient
 
 
 def _result_or_error(result: bytes | BaseException) -> bytes | RaftifyError:

@@ -106,6 +106,11 @@ def generate(module: ModuleType) -> str:
     public = [getattr(module, name) for name in module.__all__]
     parts = ["\n    ".join(class_stub(kind, imports)) for kind in FORMS if FORMS[kind] in public]
     parts += [function_stub(item, imports) for item in public if inspect.isfunction(item)]
+    parts += [
+        f"{name} = {item.__name__}"
+        for name, item in zip(module.__all__, public, strict=True)
+        if name != item.__name__
+    ]
     imports = {line for line in imports if line.split()[-1] not in module.__all__}
     imports |= {
         f"from {c.__module__} import {c.__name__}"

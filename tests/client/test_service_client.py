@@ -10,7 +10,7 @@ from typing import Self
 
 import pytest
 
-from raftify.client import create_client
+from raftify.client import RaftServiceClient, create_client
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -330,3 +330,9 @@ async def test_an_exception_in_the_context_closes_the_client() -> None:
     with pytest.raises(RaftifyError, match="mine"):
         await body()
     assert all(remote.closed for remote in cluster.remotes)
+
+
+async def test_the_class_takes_the_arguments_of_create_client() -> None:
+    assert create_client is RaftServiceClient
+    async with RaftServiceClient("10.0.0.1:7171,10.0.0.2:7171", timeout=3) as client:
+        assert client.addresses() == ["10.0.0.1:7171", "10.0.0.2:7171"]
