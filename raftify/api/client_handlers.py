@@ -37,9 +37,8 @@ from raftify.cluster.discovery import Discovery
 from raftify.cluster.first_membership import initialize
 from raftify.concurrency.tasks import Deadline
 from raftify.core.raw_node import RawNode
-from raftify.core.types import Message, Snapshot
+from raftify.core.types import Snapshot
 from raftify.errors import (
-    PeerRejected,
     PeerUnreachable,
     SnapshotTemporarilyUnavailable,
 )
@@ -242,16 +241,6 @@ class ClientHandlers:
         return compacted_index
 
     # -- the core ---------------------------------------------------------------------------
-
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        """See `NodeApi.send_message`. The transport has checked the sender."""
-        node_id = self._state.node_id
-        if message.to != node_id:
-            raise PeerRejected(f"this is node {node_id}, but the message is for node {message.to}")
-        await self._queue.put_message(message, timeout=timeout)
-
-    async def ping(self, *, timeout: float) -> None:
-        await self._executor.call(lambda raw: raw.ping(), timeout, leader_only=True)
 
     async def step_down(self, *, timeout: float) -> None:
         await self._executor.call(lambda raw: raw.step_down(), timeout)

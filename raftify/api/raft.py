@@ -50,7 +50,6 @@ from raftify.callers import response_bytes
 from raftify.client import create_client
 from raftify.client.membership import MembershipChanges, first_members
 from raftify.client.payloads import decode_results, only_results, payload, payloads
-from raftify.client.payloads import message as checked_message
 from raftify.client.session import Session
 from raftify.cluster.open_store import (
     bootstrap_settings,
@@ -60,7 +59,7 @@ from raftify.concurrency.tasks import Deadline, InterruptedBlock, run_shielded
 from raftify.config import Config
 from raftify.config.config import initial_peers_of
 from raftify.config.protection import Secrets, with_arguments
-from raftify.core.types import INVALID_ID, Message
+from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -93,7 +92,6 @@ from raftify.sessions import OPEN_ENTRY, WithHeader, escaped, with_owner
 from raftify.state_machine import AbstractLogEntry, Machine, Machine_co, Result
 from raftify.storage.interface import StableStorage
 from raftify.transport.interface import NodeApi, Transport
-from raftify.transport.protocol.handshake import validate_unary_message
 from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
 from raftify.wire.report import Metrics, NodeReport, RunningState
@@ -103,8 +101,6 @@ T = TypeVar("T")
 #: The number of sessions that the program registers at the same time. The cluster forgets a new
 #: session after about 16,000 further registrations, which must not happen before its first request.
 _MAX_REGISTRATIONS: Final = 1024
-#: Seconds between two warnings about failures of `propose_nowait`. An outage fails each proposal.
-_WARNING_SECONDS: Final = 10.0
 
 
 class Raft(MembershipChanges, Generic[Machine_co]):
@@ -133,8 +129,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         #: Cancels the `async with` block if `_task` fails.
         self._block: InterruptedBlock | None = None
         self._registrations = asyncio.Semaphore(_MAX_REGISTRATIONS)
-        #: The time of the event loop from which a failure of `propose_nowait` is logged again.
-        self._next_warning = 0.0
 
     @classmethod
     def _of(cls, node: RaftNode[Machine_co]) -> Self:
@@ -753,36 +747,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         decode_results(requests, results)
         return results if return_exceptions else only_results(results)
 
-    def propose_nowait(
-        self, data: bytes | AbstractLogEntry[Result], *, timeout: float | None = None
-    ) -> asyncio.Future[Result]:
-        """Replicate one entry without waiting. The future has the result or error of `propose`.
-
-        The future may be ignored. So the node also logs a failure, at most once in ten seconds.
-        Call this method on the node's event loop, and from other threads
-        `asyncio.run_coroutine_threadsafe(raft.propose(...))`.
-        """
-        wanted = payload(data)
-        timeout = seconds(timeout, self._node.config.proposal_timeout)
-        self._node.state.check_loop()
-
-        async def propose() -> Result:
-            return await decoded(data, self.propose(wanted, timeout=timeout))
-
-        task = asyncio.get_running_loop().create_task(propose())
-        self._node.context.background.add(task)
-        task.add_done_callback(self._log_failure)
-        return task
-
-    def _log_failure(self, proposal: asyncio.Future[Any]) -> None:
-        error = None if proposal.cancelled() else proposal.exception()
-        if error is not None and (now := proposal.get_loop().time()) >= self._next_warning:
-            self._next_warning = now + _WARNING_SECONDS
-            # The text of RejectEntry can contain data, so the line has only the class.
-            self._node.context.logger.warning(
-                "an entry of propose_nowait failed with %s", type(error).__name__
-            )
-
     def session(self) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
         owner = self._node.own_program.owner
@@ -957,10 +921,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         node.context.addresses.add_peers(peers)
         return node.state.membership.redacted()
 
-    def get_cluster_size(self) -> int:
-        """Return the number of members, including learners."""
-        return len(self._node.state.membership.member_ids())
-
     async def _ask_leader(
         self,
         request: Callable[[NodeApi, float], Awaitable[T]],
@@ -1099,15 +1059,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         node = self._node
         await node.api.campaign(timeout=seconds(timeout, node.config.request_timeout))
 
-    async def ping(self, *, timeout: float | None = None) -> None:
-        """As the leader, send a heartbeat to all members now.
-
-        Raises:
-            NotLeader: this node does not lead.
-        """
-        node = self._node
-        await node.api.ping(timeout=seconds(timeout, node.config.request_timeout))
-
     # -- snapshots and the log --------------------------------------------------------------
 
     async def make_snapshot(self, *, timeout: float | None = None) -> int:
@@ -1217,22 +1168,3 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     def runtime_config(self) -> RuntimeConfig:
         """The node's automatic activities: ticks, heartbeats, elections. Each can be disabled."""
         return self._node.state.runtime_config
-
-    async def send_message(self, message: Message, *, timeout: float | None = None) -> None:
-        """Deliver a Raft message to this node, as if the member in its `from_` had sent it.
-
-        For tools and tests: a message that no member would send can damage the cluster.
-
-        Raises:
-            ConfigError: `message` is not a `Message`, or one of its fields is invalid.
-            DeadlineExceeded: the node's message queue was full for `timeout` seconds, by default
-                `Config.request_timeout`. The message was not processed.
-            MalformedMessage: the message violates the protocol.
-            PeerRejected: the message is for another node.
-            StepLocalMessage: nodes do not send this message type.
-        """
-        node = self._node
-        wanted = checked_message(message)
-        validate_unary_message(wanted, to_id=node.state.node_id)
-        timeout = seconds(timeout, node.config.request_timeout)
-        await node.context.queue.put_message(wanted, timeout=timeout)

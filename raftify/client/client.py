@@ -6,8 +6,8 @@ the node that they use:
 - Proposals, linearizable reads and changes of the membership go to the leader. They are repeated
   until their deadline after a temporary failure that had no effect. After an unknown outcome, a
   read is repeated, but a write raises OutcomeUnknown. `session` repeats writes safely.
-- `inspect`, `metrics`, `read_state`, `make_snapshot`, `initialize` and `send_message` go to the
-  first address that the client was given. They are not repeated.
+- `inspect`, `metrics`, `read_state`, `make_snapshot` and `initialize` go to the first address
+  that the client was given. They are not repeated.
 - A stale `query` prefers that address, but can use any member (`stale_reads.py`).
 - `get_cluster_view` and `get_peers` prefer the leader, but can use any member.
 
@@ -37,7 +37,6 @@ from raftify.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.client.leader_call import LeaderCall, NodeRequest
 from raftify.client.membership import MembershipChanges, first_members
 from raftify.client.payloads import decode_results, only_results, payload, payloads
-from raftify.client.payloads import message as checked_message
 from raftify.client.session import Session
 from raftify.client.spread_reads import SpreadReads
 from raftify.client.stale_reads import StaleReads
@@ -46,7 +45,7 @@ from raftify.concurrency.tasks import Deadline
 from raftify.config import Config
 from raftify.config.load import ADDRESS_VARIABLE
 from raftify.config.protection import Secrets, with_arguments, with_environment
-from raftify.core.types import INVALID_ID, Message
+from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -66,7 +65,6 @@ from raftify.peers import (
     Membership,
     Peer,
     Peers,
-    check_name,
     check_node_id,
     check_peer,
     reachable_address,
@@ -76,8 +74,7 @@ from raftify.peers import (
 from raftify.sessions import WithHeader, escaped
 from raftify.state_machine import AbstractLogEntry, Result
 from raftify.transport import connect as connect_over_grpc
-from raftify.transport.interface import Handshake, NodeApi, RemoteNode
-from raftify.transport.protocol.handshake import sender_proof
+from raftify.transport.interface import NodeApi, RemoteNode
 from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
 from raftify.wire.report import Metrics, NodeReport, metrics_fields
@@ -541,33 +538,6 @@ class RaftServiceClient(MembershipChanges):
         return await self._on_node(
             lambda node, remaining: node.make_snapshot(timeout=remaining), timeout
         )
-
-    async def send_message(
-        self, message: Message, *, store_id: str, timeout: float | None = None
-    ) -> None:
-        """Send a Raft message to the node at the client's first address. For tools and tests.
-
-        Args:
-            store_id: of the member in `message.from_`. With TLS, the client also needs the
-                certificate of that member.
-            timeout: seconds.
-
-        Raises:
-            PeerRejected, PermissionDenied: the client has not proved that it is this member.
-        """
-        wanted, endpoints = checked_message(message), self._endpoints
-        check_name("store_id", store_id)
-        proof = sender_proof(store_id, wanted.from_, wanted.to)
-        caller = Handshake("", wanted.from_, wanted.to, sender_proof=proof)
-
-        async def send(_node: NodeApi, remaining: float) -> None:
-            node = endpoints.connect_as_member(endpoints.seeds[0], caller)
-            try:
-                await node.send_message(wanted, timeout=remaining)
-            finally:
-                await node.close()
-
-        await self._on_node(send, timeout)
 
     # -- requests ---------------------------------------------------------------------------
 

@@ -66,7 +66,7 @@ from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import group_addresses
 from raftify.errors.timeouts import without_timeout
 from raftify.peers import Address, ClusterView, Membership, program_mismatch
-from raftify.transport.interface import Handshake, RemoteNode
+from raftify.transport.interface import RemoteNode
 
 #: The shortest timeout of a question in a search, in seconds. The timeout is longer if a caller
 #: waits longer for a leader.
@@ -247,12 +247,6 @@ class EndpointTracker:
     def is_open(self, node: RemoteNode, address: str) -> bool:
         """Return False if the tracker has closed `node`, which is a connection to `address`."""
         return node is self._nodes.get(address) or node is self._relays.get(address)
-
-    def connect_as_member(self, address: str, caller: Handshake) -> RemoteNode:
-        """Return a new connection whose calls have the proof of a member. Close it after use."""
-        node = self._connect(address, self._config, cluster_id=self._cluster_id)
-        node.bind(self._cluster_id, self._cluster_uid, forward=False, caller=caller)
-        return node
 
     def _check_open(self) -> None:
         if self.is_closed:

@@ -443,23 +443,6 @@ class MembershipChanges(ABC):
             repeatable=True,
         )
 
-    async def add_peer(
-        self,
-        node_id: int,
-        address: str,
-        role: InitialRole = InitialRole.VOTER,
-        *,
-        timeout: float | None = None,
-    ) -> Membership:
-        """Add one member; see `add_peers`.
-
-        Raises:
-            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
-            OutcomeUnknown: see `MembershipChanges`.
-        """
-        peers = Peers([Peer(node_id, address, initial_role=role)])
-        return await self.add_peers(peers, timeout=timeout)
-
     async def add_peers(
         self, peers: Mapping[int, str | Peer], *, timeout: float | None = None
     ) -> Membership:

@@ -1,8 +1,8 @@
 """Checks the data that a program passes to `Raft` or to the client, before anything is sent.
 
 `payload` returns the bytes of a proposal, a query or a request. It accepts bytes, a `bytearray`, a
-`memoryview`, or an `AbstractLogEntry`, which it encodes. `message` checks that a Raft `Message` can
-be serialized. A wrong type raises TypeError. The size of a payload is not checked here.
+`memoryview`, or an `AbstractLogEntry`, which it encodes. A wrong type raises TypeError. The size
+of a payload is not checked here.
 
 `only_results` turns the errors of single entries into the error of `propose_many`.
 """
@@ -12,13 +12,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raftify.core.types import Message, MessageType
 from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError
-from raftify.errors.arguments import short_repr
 from raftify.sessions import WithHeader
 from raftify.state_machine import AbstractLogEntry
 from raftify.typed import decode_result, result_codec
-from raftify.wire import codec
 from raftify.wire.raft_service_pb2 import ProposeArgs
 
 
@@ -49,20 +46,6 @@ def payload(data: object, what: str = "a proposal") -> bytes:
     raise TypeError(
         f"{what} must be bytes or an AbstractLogEntry, not {type(data).__name__}: encode it first"
     )
-
-
-def message(value: object) -> Message:
-    """Return `value`; raise ConfigError if it is not a valid `Message`."""
-    if not isinstance(value, Message):
-        raise TypeError(f"expected a Message, not {type(value).__name__}")
-    msg_type: object = value.msg_type
-    if not isinstance(msg_type, MessageType):
-        raise TypeError(f"msg_type must be a MessageType, not {short_repr(msg_type)}")
-    try:
-        codec.message_to_wire(value).SerializeToString()
-    except (TypeError, ValueError, AttributeError) as error:
-        raise ConfigError(f"the Message has a field of an invalid type or size: {error}") from error
-    return value
 
 
 def payloads(requests: Sequence[object]) -> list[bytes]:

@@ -117,21 +117,6 @@ class ReadyLoopQueue:
             self.messages.extend(messages)
             self.wake()
 
-    async def put_message(self, message: Message, *, timeout: float) -> None:
-        """Add one message that did not arrive on a peer's stream.
-
-        Raises:
-            DeadlineExceeded: the queue was full for `timeout` seconds. The message was dropped.
-            NodeStopped: the node is not running.
-        """
-        try:
-            async with asyncio.timeout(timeout):
-                await self.put_messages([message])
-        except TimeoutError:
-            raise DeadlineExceeded(
-                f"the queue of Raft messages was full for {timeout:g} s; the message was dropped"
-            ) from None
-
     def drop_messages(self) -> None:
         """Drop all messages, including those that wait for capacity. Raft sends them again."""
         self._drop_count += 1

@@ -18,7 +18,6 @@ from raftify.core.types import Message, MessageType
 from raftify.errors import AddressInUse, NodeStopped, PeerRejected, PeerUnreachable, RaftifyError
 from raftify.peers import Peer
 from raftify.transport.interface import (
-    Handshake,
     NodeApi,
     PeerApi,
     RemoteNode,
@@ -68,9 +67,7 @@ class MemoryRemote(RpcClient):
             self._find_service(any_cluster=rpc.any_cluster).api, request, Config(), timeout
         )
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
         """Do nothing: only nodes use this connection, and they check the cluster themselves."""
 
     async def close(self) -> None:

@@ -293,28 +293,16 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        """Deliver one Raft message of the calling member. For tools and tests.
-
-        Raises:
-            PeerRejected: the sender is not a member, or the message is for another node or cluster.
-            StepLocalMessage: nodes do not send this message type.
-        """
-        ...
-
 
 class RemoteNode(NodeApi, Protocol):
     """A connection to a remote node."""
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
         """Set for which cluster the further calls are. Nodes of other clusters reject them.
 
         Args:
             forward: a member that does not lead forwards the calls of a client to the leader.
                 Otherwise it rejects them with NotLeader, which names the leader.
-            caller: make the calls as this member.
         """
         ...
 

@@ -267,14 +267,14 @@ def check_chunk(chunk: pb.SnapshotChunk) -> None:
 # -- size checks before parsing ---------------------------------------------------------------
 
 
-def check_fields(data: bytes | memoryview, max_fields: int, what: str, *, within: int = 0) -> None:
+def check_fields(data: bytes | memoryview, max_fields: int, what: str) -> None:
     """Raise MalformedMessage if the encoded message `data` has more than `max_fields` fields.
 
-    Counts only top-level fields and the fields of the submessages with the field number `within`.
+    Counts only top-level fields.
     Ignores invalid data, which the parser rejects. `what` names the message in the error.
     """
     if len(data) > max_fields * _MIN_FIELD_BYTES:
-        _count_fields(memoryview(data), max_fields, what, within)
+        _count_fields(memoryview(data), max_fields, what)
 
 
 def check_all_fields(data: bytes, max_fields: int, descriptor: Any) -> None:
@@ -344,25 +344,21 @@ def check_nested_sizes(
                 raise MalformedMessage(f"{what} with too many fields")
 
 
-def _count_fields(data: memoryview, left: int, what: str, within: int) -> int:
-    """Return `left` minus the number of fields in `data`. Raise if there are more than `left`."""
+def _count_fields(data: memoryview, left: int, what: str) -> None:
+    """Raise MalformedMessage if `data` has more than `left` fields."""
     position, end = 0, len(data)
     while position < end:
         if left == 0:
             raise MalformedMessage(f"{what} with too many fields")
         left -= 1
         # The mask selects the bit for a longer varint, and the wire type.
-        has_short_tag = not within and data[position] & 0x87 == 2 and position + 1 < end
+        has_short_tag = data[position] & 0x87 == 2 and position + 1 < end
         if has_short_tag and data[position + 1] < 0x80:
             # Optimized for small proposals: the tag and the length have one byte each.
             position += 2 + data[position + 1]
             continue
         tag, value_start = _read_varint(data, position)
         position = _field_end(data, tag, value_start)
-        if within and tag == within << 3 | 2:
-            _, start = _read_varint(data, value_start)
-            left = _count_fields(data[start:position], left, what, 0)
-    return left
 
 
 def _field_end(data: memoryview, tag: int, position: int) -> int:

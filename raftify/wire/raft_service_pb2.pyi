@@ -71,12 +71,6 @@ class MessageBatch(_message.Message):
     entry_schemas: bytes
     def __init__(self, messages: _Optional[_Iterable[_Union[RawMessage, _Mapping]]] = ..., crc32: _Optional[int] = ..., piece: _Optional[bytes] = ..., is_last_piece: bool = ..., receipt: _Optional[int] = ..., entry_schemas: _Optional[bytes] = ...) -> None: ...
 
-class SendMessageRequest(_message.Message):
-    __slots__ = ("message",)
-    MESSAGE_FIELD_NUMBER: _ClassVar[int]
-    message: _eraftpb_pb2.Message
-    def __init__(self, message: _Optional[_Union[_eraftpb_pb2.Message, _Mapping]] = ...) -> None: ...
-
 class SnapshotChunk(_message.Message):
     __slots__ = ("header", "offset", "data", "crc32")
     HEADER_FIELD_NUMBER: _ClassVar[int]

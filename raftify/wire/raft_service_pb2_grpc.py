@@ -24,11 +24,6 @@ class RaftServiceStub(object):
                 request_serializer=raftify_dot_wire_dot_raft__service__pb2.SnapshotChunk.SerializeToString,
                 response_deserializer=raftify_dot_wire_dot_raft__service__pb2.SnapshotReceipt.FromString,
                 )
-        self.SendMessage = channel.unary_unary(
-                '/raftify.RaftService/SendMessage',
-                request_serializer=raftify_dot_wire_dot_raft__service__pb2.SendMessageRequest.SerializeToString,
-                response_deserializer=raftify_dot_wire_dot_raft__service__pb2.Empty.FromString,
-                )
         self.ProposeStream = channel.stream_stream(
                 '/raftify.RaftService/ProposeStream',
                 request_serializer=raftify_dot_wire_dot_raft__service__pb2.ProposeBatch.SerializeToString,
@@ -163,13 +158,6 @@ class RaftServiceServicer(object):
 
     def InstallSnapshot(self, request_iterator, context):
         """Other nodes: a snapshot in chunks with checksums, on a separate channel.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def SendMessage(self, request, context):
-        """A single Raft message of a member, for tools and tests.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -349,11 +337,6 @@ def add_RaftServiceServicer_to_server(servicer, server):
                     request_deserializer=raftify_dot_wire_dot_raft__service__pb2.SnapshotChunk.FromString,
                     response_serializer=raftify_dot_wire_dot_raft__service__pb2.SnapshotReceipt.SerializeToString,
             ),
-            'SendMessage': grpc.unary_unary_rpc_method_handler(
-                    servicer.SendMessage,
-                    request_deserializer=raftify_dot_wire_dot_raft__service__pb2.SendMessageRequest.FromString,
-                    response_serializer=raftify_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
-            ),
             'ProposeStream': grpc.stream_stream_rpc_method_handler(
                     servicer.ProposeStream,
                     request_deserializer=raftify_dot_wire_dot_raft__service__pb2.ProposeBatch.FromString,
@@ -515,23 +498,6 @@ class RaftService(object):
         return grpc.experimental.stream_unary(request_iterator, target, '/raftify.RaftService/InstallSnapshot',
             raftify_dot_wire_dot_raft__service__pb2.SnapshotChunk.SerializeToString,
             raftify_dot_wire_dot_raft__service__pb2.SnapshotReceipt.FromString,
-            options, channel_credentials,
-            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
-
-    @staticmethod
-    def SendMessage(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/SendMessage',
-            raftify_dot_wire_dot_raft__service__pb2.SendMessageRequest.SerializeToString,
-            raftify_dot_wire_dot_raft__service__pb2.Empty.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

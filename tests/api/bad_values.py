@@ -8,17 +8,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, Peer
-from raftify.core import Message, MessageType
 
 #: The setting `max_proposal_bytes` of the tested node.
 MAX_PROPOSAL_BYTES: Final = 1 << 16
 _HUGE: Final = 10**400
-_MISTYPED_MESSAGES = (
-    Message(MessageType.HEARTBEAT, to="1", from_=2, term=1),  # type: ignore[arg-type]
-    Message(MessageType.APPEND, to=1, from_=2, term=1, entries=7),  # type: ignore[arg-type]
-    Message(MessageType.SNAPSHOT, to=1, from_=2, term=1, snapshot="x"),  # type: ignore[arg-type]
-    Message(99, to=1, from_=2, term=1),  # type: ignore[arg-type]
-)
 _SURROGATE: Final = "\ud800"
 
 
@@ -120,7 +113,6 @@ KINDS: Final[Mapping[str, Kind]] = {
         malicious=([_SURROGATE], ["a\nb"]),
     ),
     "program_names": Kind(["a"], (None, 7, "a", [7], [b"a"]), malicious=([_SURROGATE],)),
-    "role": Kind("voter", (None, 7, b"voter", Anything()), empty=("",), malicious=("king",)),
     "voters": Kind({1, 2}, (None, *_MEMBERS_WRONG), empty=((), {}), malicious=_MEMBERS_MALICIOUS),
     "members": Kind((), (None, *_MEMBERS_WRONG), malicious=_MEMBERS_MALICIOUS),
     "first_members": Kind({1: "127.0.0.1:9"}, (None, *_MEMBERS_WRONG), empty=({},)),
@@ -158,16 +150,6 @@ KINDS: Final[Mapping[str, Kind]] = {
     ),
     "transition": Kind(None, ("auto", 99, Anything())),
     "tickets": Kind([], (None, 7, "ticket", [7], {}, Anything()), empty=([],)),
-    "message": Kind(
-        None, (7, b"\x08", "text", Anything()), empty=(Message(MessageType.HUP),),
-        malicious=(
-            *_MISTYPED_MESSAGES,
-            Message(MessageType.HEARTBEAT, to=1, from_=2, term=-1),
-            Message(MessageType.HEARTBEAT, to=1, from_=2, term=_HUGE),
-            Message(MessageType.APPEND, to=1, from_=2, term=1, entries=["x"]),  # type: ignore[list-item]
-            Message(MessageType.HEARTBEAT, to=999, from_=2, term=1),
-        ),
-    ),
     "anything": Kind(None, ()),
     "callback": Kind(print, (None, 7, "start", [])),
     "stop": Kind(None, (7, "stop", [])),

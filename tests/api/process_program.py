@@ -94,7 +94,6 @@ async def _use_node(directory: Path) -> None:
         storage = raft.storage()
         calls: Calls = {
             "propose": lambda: raft.propose(b"e"),
-            "propose_nowait": lambda: raft.propose_nowait(b"e"),
             "read_index": raft.read_index,
             "is_leader": raft.is_leader,
             "metrics": raft.metrics,

@@ -26,7 +26,7 @@ from raftify.testing.simulation.rpc import SimulatedRemote
 from raftify.transport.interface import PeerApi
 from tests.support.lifecycle import Client, Journal, add_machines, start, voters
 from tests.support.simulated_attacker import HOST, UNUSED_ID, deliver, forged_handshake, open_stream
-from tests.support.simulation import follower, membership, simulated
+from tests.support.simulation import follower, inject_message, membership, simulated
 
 Cluster = SimulatedCluster[Journal]
 
@@ -139,8 +139,10 @@ async def test_forged_rejections_stop_no_node(
 async def test_a_removed_node_loses_its_streams_and_calls(cluster: SimulatedCluster) -> None:
     leader, node = await cluster.leader(), await follower(cluster)
     handshake = replace(forged_handshake(leader, node.id, store_id(node)), from_address="")
-    remote = SimulatedRemote(cluster.network, HOST, leader.address)
-    remote.bind(handshake.cluster_id, handshake.cluster_uid, forward=False, caller=handshake)
+    remote = SimulatedRemote(
+        cluster.network, HOST, leader.address, cluster_id=handshake.cluster_id,
+        cluster_uid=handshake.cluster_uid, to_id=handshake.to_id, caller=handshake, forward=False,
+    )  # fmt: skip
     assert await open_stream(cluster, leader, handshake) is None
     await remote.read_state(timeout=5)
     await leader.raft.change_config(remove=[node.id])
@@ -302,7 +304,8 @@ def test_a_new_disk_joins_at_a_high_term() -> None:
         async def raise_terms(term: int) -> None:
             for node, sender in ((a, b), (b, c), (c, a)):
                 ids = node.raft.get_id(), sender.raft.get_id()
-                await node.raft.send_message(Message(MessageType.HEARTBEAT_RESPONSE, *ids, term))
+                message = Message(MessageType.HEARTBEAT_RESPONSE, *ids, term)
+                await inject_message(node, message)
 
         await raise_terms(2**64 - 1)
         await Client().check(*machines)

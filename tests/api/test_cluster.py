@@ -40,7 +40,7 @@ async def test_joining(tmp_path: Path, size: int) -> None:
         for node in cluster.nodes.values():
             assert node.machine.order == first_node.machine.order
             assert not node.machine.twice()
-            assert node.raft.get_cluster_size() == size
+            assert len(node.raft.get_peers()) == size
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
@@ -49,7 +49,7 @@ async def test_static_clusters(tmp_path: Path, size: int) -> None:
         await cluster.static(size)
         leader = await cluster.leader()
         assert await leader.raft.propose(b"a") == b"a:1"
-        assert leader.raft.get_cluster_size() == size
+        assert len(leader.raft.get_peers()) == size
         await cluster.wait_until_applied()
         assert all(n.machine.counts == {"a": 1} for n in cluster.nodes.values())
 
@@ -146,7 +146,7 @@ async def test_several_nodes_join_in_one_change(tmp_path: Path) -> None:
         await nodes[0].raft.join_cluster(tickets)
         await first_node.raft.propose(b"x")
         await cluster.wait_until_applied()
-        assert first_node.raft.get_cluster_size() == 3
+        assert len(first_node.raft.get_peers()) == 3
         assert not first_node.raft.inspect().membership.conf_state.voters_outgoing
 
 
@@ -159,7 +159,7 @@ async def test_the_leader_leaves(tmp_path: Path) -> None:
         await first_node.task
         leader = await cluster.leader()
         assert await leader.raft.propose(b"b") == b"b:1"
-        assert leader.raft.get_cluster_size() == 2
+        assert len(leader.raft.get_peers()) == 2
 
 
 async def test_a_learner_is_promoted(tmp_path: Path) -> None:

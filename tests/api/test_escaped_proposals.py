@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from operator import methodcaller
 
 import pytest
 
@@ -59,7 +58,6 @@ async def test_apply_receives_the_data_of_each_caller(cluster: SimulatedCluster)
         assert await client.session().propose(data) == data
         assert await leader.raft.propose(data, term=term) == data
         for node in (leader, other):
-            assert await node.call(methodcaller("propose_nowait", data)) == data
             assert await node.call(partial(in_session, data)) == data
 
 

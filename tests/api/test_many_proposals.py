@@ -1,4 +1,4 @@
-"""Raft.propose_many and Raft.propose_nowait."""
+"""Raft.propose_many, and a proposal that waits when its node stops."""
 
 from __future__ import annotations
 
@@ -67,36 +67,16 @@ async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None
         assert [type(result) for result in results] == [NoLeader, NoLeader]
 
 
-async def test_propose_nowait(node: LocalNode) -> None:
-    proposal = node.raft.propose_nowait(b"e1")
-    index = (await node.raft.wait(10).until(lambda _: node.machine.counts["e1"] == 1)).applied
-    assert index > 0
-    assert await proposal == b"e1:1"
-    with pytest.raises(TypeError):
-        node.raft.propose_nowait(7)  # type: ignore[arg-type]
-
-
-@pytest.mark.slow
-async def test_ignored_failures_of_propose_nowait_are_logged(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with LocalCluster(tmp_path, max_proposal_bytes=1000) as cluster:
-        leader, _ = await cluster.leader_and_follower()
-        await asyncio.wait([leader.raft.propose_nowait(bytes(1001)) for _ in range(5)])
-    (line,) = (line for line in caplog.messages if "propose_nowait" in line)
-    assert "ProposalTooLarge" in line
-
-
 async def test_a_proposal_fails_when_the_node_stops(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader, follower = await cluster.leader_and_follower()
         # Without a leader transfer, there is no leader for the proposal.
         await leader.raft.quit(handover=False)
         await leader.task
-        proposal = follower.raft.propose_nowait(b"e1")
+        proposal = asyncio.create_task(follower.raft.propose(b"e1"))
         await asyncio.sleep(0)
         for node in cluster.nodes.values():
             if node is not leader:
                 await node.stop()
-        with pytest.raises((NodeStopped, asyncio.CancelledError)):
+        with pytest.raises((NodeStopped, OutcomeUnknown)):
             await proposal

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftify import create_client
-from raftify.core import Message, MessageType
-from raftify.errors import ConfigError, DeadlineExceeded, NotLeader, QueryFailed, RaftifyError
+from raftify.errors import ConfigError, DeadlineExceeded, QueryFailed, RaftifyError
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
 
@@ -151,24 +150,3 @@ async def test_step_down(tmp_path: Path) -> None:
             lambda m: bool(m.leader_id) and m.term > term, "another leader"
         )
         assert metrics.leader_id
-
-
-async def test_ping_works_only_on_the_leader(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await cluster.leader_and_follower()
-        await leader.raft.ping()
-        with pytest.raises(NotLeader):
-            await follower.raft.ping()
-
-
-async def test_send_message(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await cluster.leader_and_follower()
-        term = follower.raft.metrics().term
-        message = Message(
-            msg_type=MessageType.TIMEOUT_NOW, to=follower.id, from_=leader.id, term=term
-        )
-        await follower.raft.send_message(message)
-        await follower.raft.wait(10).leader(follower.id)
-        with pytest.raises(ConfigError, match="expected a Message"):
-            await follower.raft.send_message(b"x")  # type: ignore[arg-type]

@@ -67,7 +67,7 @@ async def test_a_node_after_a_fork_and_in_a_program_with_child_processes(tmp_pat
     assert results.pop("exit code") == "0"
     assert results.pop("parent") == "b'e:1'"
     assert results.pop("subprocess") == "{0: 100}"
-    assert len(results) == 10
+    assert len(results) == 9
     for name, result in results.items():
         kind = {"storage": "StorageError", "close": "StorageError", "new client": "ConfigError"}
         assert result.startswith(f"{kind.get(name, 'NodeStopped')}: "), (name, result)
@@ -78,10 +78,8 @@ async def test_calls_from_a_thread_without_an_event_loop(tmp_path: Path) -> None
     """They raised RuntimeError: no running event loop."""
     async with LocalCluster(tmp_path) as cluster:
         raft = (await cluster.bootstrap()).raft
-        calls = (lambda: raft.propose_nowait(b"e"), lambda: raft.on_leader_change(print))
-        for call in calls:
-            with pytest.raises(ConfigError, match="run_coroutine_threadsafe"):
-                await asyncio.to_thread(call)
+        with pytest.raises(ConfigError, match="run_coroutine_threadsafe"):
+            await asyncio.to_thread(raft.on_leader_change, print)
         loop = asyncio.get_running_loop()
 
         def propose() -> bytes:

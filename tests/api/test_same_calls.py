@@ -16,7 +16,6 @@ ONLY_ON_NODE = {
     "inspect": {"decoder"},  # a client receives no log entries
 }
 ONLY_ON_CLIENT = {
-    "send_message": {"store_id"},  # a client must prove that it is the sender
     **{name: {"timeout"} for name in ("get_peers", "inspect", "metrics")},  # a node does not wait
 }
 

@@ -129,8 +129,9 @@ async def test_each_caller_gets_the_declared_type(cluster: Cluster, machine: typ
             assert_type(await leader.raft.propose(Set("a", "1")), Item | None),
             assert_type(await raft.propose(Set("a", "2")), Item | None),
             assert_type(await raft.session().propose(Set("a", "3")), Item | None),
-            assert_type(await raft.propose_nowait(Set("a", "4")), Item | None),
-            *assert_type(await raft.propose_many([Set("a", "5")]), list[Item | None]),
+            *assert_type(
+                await raft.propose_many([Set("a", "4"), Set("a", "5")]), list[Item | None]
+            ),
             assert_type(await client.propose(Set("a", "6")), Item | None),
             assert_type(await client.session().propose(Set("a", "7")), Item | None),
             *assert_type(await client.propose_many([Set("a", "8")]), list[Item | None]),

@@ -24,7 +24,13 @@ import raftify
 from raftify import AbstractStateMachine, Config, MemStorage, blocking
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
-from raftify.errors import ConfigError, NodeStopped, StateMachineError, StorageLocked
+from raftify.errors import (
+    ConfigError,
+    NodeStopped,
+    OutcomeUnknown,
+    StateMachineError,
+    StorageLocked,
+)
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from scripts.generate import blocking_stub
 from tests.support.ports import free_address
@@ -175,7 +181,7 @@ def test_the_framework_returns_blocking_objects() -> None:
     with blocking.Raft.bootstrap(1, address, MemStorage(), machine, CONFIG) as raft:
         assert raft.wait().leader().leader_id == next(raft.watch()).leader_id == 1
         assert assert_type(raft.state_machine(), Inverse) is machine
-        assert raft.session().propose(b"2") == raft.propose_nowait(b"2").result() == b"0.5"
+        assert raft.session().propose(b"2") == raft.propose(b"2") == b"0.5"
         assert blocking.Raft.request_id(free_address(), address).reserved_id == 2
         with blocking.create_client(address) as client:
             assert client.propose(b"4") == client.session().propose(b"4") == b"0.25"
@@ -191,7 +197,8 @@ def test_a_failed_start_raises(raft: blocking.Raft[Inverse], options: Any) -> No
 def test_a_failed_node_is_reported(options: Any) -> None:
     stack = ExitStack()
     raft = stack.enter_context(blocking.Raft.open(Inverse(), **options))
-    raft.propose_nowait(b"0")
+    with pytest.raises(OutcomeUnknown):
+        raft.propose(b"0")
     with pytest.raises(StateMachineError):
         raft.wait_until_stopped()
     with pytest.raises(NodeStopped, match="ZeroDivisionError"):

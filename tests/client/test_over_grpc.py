@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftify.client import create_client
-from raftify.core.types import ConfChangeSingle, ConfChangeType, Message, MessageType
+from raftify.core.types import ConfChangeSingle, ConfChangeType
 from raftify.errors import (
     OutcomeUnknown,
 )
@@ -69,7 +69,3 @@ async def test_all_other_calls() -> None:
         assert await client.read_state() == b"state of 2"
         assert await client.initialize({2: "127.0.0.1:2"}) == cluster.membership_of([2], index=1)
         assert list(cluster.nodes[2].founded.values()) == [Peer(2, "127.0.0.1:2")]
-        await client.send_message(
-            Message(MessageType.HEARTBEAT, to=2, from_=1, term=1), store_id="one"
-        )
-        assert cluster.nodes[2].messages[0].msg_type is MessageType.HEARTBEAT

@@ -16,7 +16,6 @@ from raftify.core.types import (
     ConfChangeTransition,
     ConfChangeType,
     ConfChangeV2,
-    Message,
 )
 from raftify.errors import (
     ConfigError,
@@ -285,8 +284,7 @@ async def test_calls_to_one_node_are_not_sent_to_the_leader() -> None:
     async with cluster.client(2, 3) as client:
         assert (await client.inspect()).node_id == 2
         assert await client.make_snapshot() == 77
-        await client.send_message(Message(to=2), store_id="one")
-    assert cluster.nodes[2].calls == ["get_peers", "inspect", "make_snapshot", "send_message"]
+    assert cluster.nodes[2].calls == ["get_peers", "inspect", "make_snapshot"]
     assert cluster.nodes[1].calls == cluster.nodes[3].calls == []
 
 

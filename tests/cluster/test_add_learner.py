@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 
-from raftify import InitialRole
 from raftify.errors import ConfChangeRejected, DeadlineExceeded, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import follower, membership, simulated
@@ -19,7 +18,7 @@ async def test_a_voter_remains_a_voter(cluster: SimulatedCluster) -> None:
     before = membership(leader)
     for node in (leader, other):
         assert (await other.raft.add_learner(node.id, node.address)).index == before.index
-        await leader.raft.add_peer(node.id, node.address, InitialRole.LEARNER)
+        await leader.raft.add_learner(node.id, node.address, blocking=False)
     for address, metadata in (("new:1", b""), (other.address, b"new")):
         with pytest.raises(ConfChangeRejected, match="is a voter already"):
             await leader.raft.add_learner(other.id, address, metadata=metadata)

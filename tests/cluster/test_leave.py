@@ -51,7 +51,7 @@ async def test_the_last_follower_can_commit_after_its_leader_removed_itself(
     assert (await change).conf_state.voters == (other.id,)
     assert membership(other).conf_state.voters == (other.id,)
     assert await other.raft.propose(b"x", timeout=30) == b"x:1"
-    assert other.raft.get_cluster_size() == 1
+    assert len(other.raft.get_peers()) == 1
     with pytest.raises(NodeRemoved):
         await leader.outcome()
 
@@ -86,7 +86,7 @@ async def test_a_leaving_leader_runs_until_the_other_node_has_persisted_the_remo
     cluster.network.heal()
     await leaving
     assert await other.raft.propose(b"x", timeout=30) == b"x:1"
-    assert other.raft.get_cluster_size() == 1
+    assert len(other.raft.get_peers()) == 1
     await leader.outcome()  # without an error
 
 
@@ -129,7 +129,7 @@ async def test_leave_under_load_loses_no_entry(cluster: SimulatedCluster, leads:
     await leaving_node.raft.leave()
     await leaving_node.outcome()
     assert [await r for r in results] == [f"k{i}:1".encode() for i in range(200)]
-    assert (await cluster.leader()).raft.get_cluster_size() == 2
+    assert len((await cluster.leader()).raft.get_peers()) == 2
 
 
 @pytest.mark.slow
@@ -148,7 +148,7 @@ async def test_all_nodes_leave_at_the_same_time_until_one_remains(
     for node in left:
         await node.outcome()
     assert await last.raft.propose(b"x") == b"x:1"
-    assert last.raft.get_cluster_size() == 1
+    assert len(last.raft.get_peers()) == 1
 
 
 @simulated()

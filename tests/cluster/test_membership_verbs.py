@@ -1,4 +1,4 @@
-"""Membership changes with add_learner, change_membership, add_peer and add_peers."""
+"""Membership changes with add_learner, change_membership and add_peers."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ async def test_add_peer_and_add_peers(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()
         two, three, four = (start_waiting(cluster, i) for i in (2, 3, 4))
-        await first_node.raft.add_peer(2, two.address)
+        await first_node.raft.add_peers({2: two.address})
         membership = await first_node.raft.add_peers(
             Peers([Peer(3, three.address), Peer(4, four.address, initial_role=InitialRole.LEARNER)])
         )

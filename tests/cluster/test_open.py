@@ -15,6 +15,7 @@ from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
     NodeRemoved,
+    OutcomeUnknown,
     RaftifyError,
     StateMachineError,
 )
@@ -141,7 +142,8 @@ async def test_a_failed_node_interrupts_the_block(tmp_path: Path) -> None:
         node = Raft.open(Tally(), address=address, cluster=[address], data_dir=tmp_path)
         async with node as raft:
             await raft.ready(timeout=60)
-            raft.propose_nowait(b"poison")
+            with suppress(OutcomeUnknown):
+                await raft.propose(b"poison")
             await asyncio.Event().wait()
             reached_end = True
 

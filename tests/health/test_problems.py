@@ -20,7 +20,7 @@ from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import decode_report
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
-from tests.support.simulation import FEW_HEARTBEATS, simulated
+from tests.support.simulation import FEW_HEARTBEATS, simulated, start_proposal
 
 LOG = logging.getLogger("tests.health")
 
@@ -153,7 +153,7 @@ async def test_a_hanging_apply_is_reported(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.leader()
-    leader.raft.propose_nowait(b"hang")
+    start_proposal(leader, b"hang")
     await asyncio.sleep(20)
     (text,) = warnings(caplog, "`apply` of the state machine has not returned for 1")
     assert "no entry is applied meanwhile" in text

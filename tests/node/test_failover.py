@@ -13,7 +13,7 @@ import pytest
 
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
-from tests.support.simulation import reset_connections, simulated
+from tests.support.simulation import reset_connections, simulated, start_proposal
 
 Schedule = Callable[[SimulatedCluster, SimulatedNode], Awaitable[None]]
 
@@ -57,7 +57,7 @@ async def kill(_cluster: SimulatedCluster, leader: SimulatedNode) -> None:
 async def kill_with_unequal_logs(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
     for node in followers(cluster)[:-1]:
         cluster.network.set_link(leader.name, node.name, LinkConditions(loss=1))
-    leader.raft.propose_nowait(b"only the last follower gets this entry")
+    start_proposal(leader, b"only the last follower gets this entry")
     await asyncio.sleep(0.02)
     await kill(cluster, leader)
 

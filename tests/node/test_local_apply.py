@@ -19,7 +19,7 @@ async def test_a_follower_has_applied_its_own_proposals(cluster: SimulatedCluste
         assert tally(node).order[-1] == str(i)
     await node.raft.propose_many([b"a", b"b"])
     assert tally(node).order[-2:] == ["a", "b"]
-    await node.raft.propose_nowait(b"c")
+    await node.raft.propose(b"c")
     assert tally(node).order[-1] == "c"
 
 

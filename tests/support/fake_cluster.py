@@ -68,7 +68,6 @@ class FakeNode:
         self.script: Script = deque()
         self.calls: list[str] = []
         self.applied: list[bytes] = []
-        self.messages: list[Message] = []
         self.founded = Peers()
         self.timeouts: list[float] = []
         self.membership: Membership | None = None
@@ -124,9 +123,7 @@ class FakeRemote:
         self.applied_index = 0
         self.cluster_id = self.cluster_uid = ""
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
         self.cluster_id, self.cluster_uid = cluster_id, cluster_uid
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
@@ -254,10 +251,6 @@ class FakeRemote:
     async def inspect(self, *, timeout: float) -> NodeReport:
         await self.node.enter("inspect", timeout, leader_only=False)
         return report(self.node.node_id, state_machine="größe")
-
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        await self.node.enter("send_message", timeout, leader_only=False)
-        self.node.messages.append(message)
 
     async def close(self) -> None:
         self.closed = True

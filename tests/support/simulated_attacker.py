@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
-from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import NodeRemoved, RaftifyError
 from raftify.testing.fault_injection.context import NotPossible, RunContext
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
@@ -74,7 +73,7 @@ def _is_protected(node: SimulatedNode) -> bool:
 
 
 async def attack_by_outsider(context: RunContext, random: Random) -> None:
-    """Use the answers of a node to forge a handshake, an append and rejections."""
+    """Use the answers of a node to forge a handshake, a call of a member and rejections."""
     cluster, node = context.cluster, context.pick_node(random)
     remote = SimulatedRemote(cluster.network, HOST, node.address)
     view = await remote.get_peers(timeout=3)
@@ -104,11 +103,8 @@ async def attack_by_outsider(context: RunContext, random: Random) -> None:
         await deliver(cluster, node, attack)
     except ConnectionBroken as error:
         raise NotPossible("the node is not reachable") from error
-    term = 1 << 31
-    entries = [Entry(term=term, index=1, data=b"forged")]
-    append = Message(MessageType.APPEND, view.node_id, from_id, term, entries=entries)
     try:
-        await remote.send_message(append, timeout=3)
+        await remote.snapshot_turn(from_id, timeout=3)
     except RaftifyError:
         return
-    context.fail(f"{node} accepted a message without a proof")
+    context.fail(f"{node} accepted the call of a member without a proof")

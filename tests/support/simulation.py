@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from raftify.config import Config
+from raftify.core import Message
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
@@ -124,3 +125,17 @@ def start_with(node: SimulatedNode, release: Callable[[], AbstractStateMachine])
     """Start `node`, and all nodes that start later, with another state machine."""
     node.cluster.make_machine = release
     node.start()
+
+
+async def inject_message(node: SimulatedNode[Any], message: Message) -> None:
+    """Pass a Raft message to `node`, as if the member in its `from_` had sent it."""
+    await node.call(lambda raft: raft._node.context.queue.put_messages([message]))
+
+
+def start_proposal(node: SimulatedNode[Any], data: bytes) -> asyncio.Task[bytes]:
+    """Propose `data` in a task of the node's process. The test can ignore its result."""
+    assert node.process is not None
+    assert node.facade is not None
+    proposal = node.process.run(asyncio.create_task, node.facade.propose(data))
+    node.runtime.context.background.add(proposal)
+    return proposal

@@ -379,9 +379,6 @@ class FakeNode:
         self._called("inspect", timeout=timeout)
         return report(1)
 
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        self._called("send_message", message, timeout=timeout)
-
 
 MEMBERSHIP = Membership(
     index=4,

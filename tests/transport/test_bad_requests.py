@@ -60,11 +60,6 @@ def blocking(*names: str) -> bytes:
     return pb.BlockMachinesRequest(machines=pb.MachineNames(names=names)).SerializeToString()
 
 
-def message(**fields: int) -> bytes:
-    given = {"from": 2, "to": 1, "term": 1, **fields}
-    return pb.SendMessageRequest(message=epb.Message(**given)).SerializeToString()  # type: ignore[arg-type]
-
-
 #: The requests for each call, with the expected error ("OK" for a valid request). In addition, each
 #: call is tested with NO_REQUEST and OVERSIZED.
 REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
@@ -72,12 +67,6 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     "InstallSnapshot": {"empty": (b"", "MalformedMessage")},
     "ProposeStream": {"empty": (b"", "OK")},
     "QueryStream": {"empty": (b"", "OK")},
-    "SendMessage": {
-        "empty": (b"", "PermissionDenied"),
-        "without a sender": (message(**{"from": 0}), "PermissionDenied"),
-        "a local message type": (message(msg_type=epb.MsgHup), "StepLocalMessage"),
-        "a snapshot without its file": (message(msg_type=epb.MsgSnapshot), "MalformedMessage"),
-    },
     "Propose": {
         "empty": (b"", "OK"),
         "too large": (

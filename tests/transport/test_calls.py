@@ -18,28 +18,21 @@ from raftify.core.types import (
     ConfChangeTransition,
     ConfChangeType,
     ConfChangeV2,
-    Entry,
-    Message,
-    MessageType,
 )
 from raftify.errors import (
     DeadlineExceeded,
-    MalformedMessage,
     NotLeader,
     OutcomeUnknown,
     PeerRejected,
     PeerUnreachable,
     PermissionDenied,
     RaftifyError,
-    StepLocalMessage,
     TransportError,
 )
 from raftify.peers import InitialRole, Peer, Peers
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
-from raftify.wire import codec
-from raftify.wire import eraftpb_pb2 as epb
 from raftify.wire import raft_service_pb2 as pb
 from tests.support.backups import read_all
 from tests.support.ports import free_port
@@ -51,7 +44,6 @@ from tests.transport.fakes import (
     Machines,
     Running,
     handshake_of,
-    message,
 )
 
 pytestmark = pytest.mark.real
@@ -94,7 +86,6 @@ CALLS: dict[str, tuple[Call, bool]] = {
     "backup": (lambda n, t: read_all(n, timeout=t), False),
     "state_digest": (lambda n, t: n.state_digest(7, timeout=t), False),
     "inspect": (lambda n, t: n.inspect(timeout=t), False),
-    "send_message": (lambda n, t: n.send_message(message(1, 2, 3), timeout=t), True),
 }
 
 
@@ -108,8 +99,10 @@ def _kinds() -> list[type[RaftifyError]]:
 
 @pytest.fixture
 async def remote(one: Running) -> AsyncIterator[RemoteNode]:
-    node = connect(one.address, Config(), cluster_id=CLUSTER, to_id=1)
-    node.bind(CLUSTER, "", forward=False, caller=replace(handshake_of(2), to_id=1))
+    caller = replace(handshake_of(2), to_id=1)
+    node = GrpcRemoteNode(
+        one.address, Config(), cluster_id=CLUSTER, to_id=1, caller=caller, forward=False
+    )
     yield node
     await node.close()
 
@@ -220,12 +213,6 @@ class TestArguments:
 
     async def test_inspect(self, remote: RemoteNode) -> None:
         assert await remote.inspect(timeout=5) == report(1)
-
-    async def test_send_message(self, one: Running, remote: RemoteNode) -> None:
-        m = message(1, 2, 3)
-        m.entries = [Entry(term=1, index=4, data=b"d", context=b"c")]
-        await remote.send_message(m, timeout=5)
-        assert one.node.calls == [("send_message", m)]
 
     async def test_the_unary_propose(self, one: Running) -> None:
         request = pb.ProposeArgs(msg=b"x", timeout_ms=700).SerializeToString()
@@ -403,41 +390,25 @@ class TestTarget:
         assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
 
 
-class TestSingleMessages:
-    @pytest.mark.parametrize(
-        ("kind", "expected"),
-        [(MessageType.HUP, StepLocalMessage), (MessageType.SNAPSHOT, MalformedMessage)],
-    )
-    async def test_message_types_that_need_a_stream_are_rejected(
-        self,
-        one: Running,
-        remote: RemoteNode,
-        kind: MessageType,
-        expected: type[RaftifyError],
-    ) -> None:
-        with pytest.raises(expected):
-            await remote.send_message(Message(msg_type=kind, to=1, from_=2), timeout=5)
-        assert one.node.calls == []
-
-    async def test_a_message_without_a_sender_is_rejected(
+class TestCallsOfMembers:
+    async def test_a_call_in_the_name_of_another_member_is_rejected(
         self, one: Running, remote: RemoteNode
     ) -> None:
         with pytest.raises(PermissionDenied):
-            await remote.send_message(message(1, 0), timeout=5)
+            await remote.snapshot_turn(3, timeout=5)
         assert one.node.calls == []
 
     async def test_a_caller_without_a_proof_is_rejected(self, one: Running) -> None:
-        raw = codec.message_to_wire(message(1, 2)).SerializeToString()
-        request = pb.SendMessageRequest(message=codec.parse(epb.Message, raw)).SerializeToString()
+        request = pb.SnapshotTurnRequest(node_id=2).SerializeToString()
         with pytest.raises(grpc.aio.AioRpcError, match="only a member") as caught:
-            await _raw_call(one, "SendMessage", request)
+            await _raw_call(one, "SnapshotTurn", request)
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
         assert one.node.calls == []
 
     async def test_a_node_of_another_cluster_rejects_it(self, one: Running) -> None:
         remote = connect(one.address, Config(), cluster_id="another")
         with pytest.raises(PeerRejected, match="another"):
-            await remote.send_message(message(1, 2), timeout=5)
+            await remote.snapshot_turn(2, timeout=5)
         assert one.node.calls == []
         await remote.close()
 

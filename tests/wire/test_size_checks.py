@@ -33,14 +33,6 @@ def test_all_wire_types_are_counted() -> None:
         check_fields(mixed, 5, "a test")
 
 
-def test_nested_fields_are_counted_if_requested() -> None:
-    data = field(1, EMPTY * 50) + field(2, EMPTY * 50)
-    check_fields(data, 2, "a test")
-    check_fields(data, 52, "a test", within=1)
-    with pytest.raises(MalformedMessage):
-        check_fields(data, 51, "a test", within=1)
-
-
 def test_many_empty_messages_are_rejected() -> None:
     """Without the check, 1 MB took 9 seconds, and 16 MB took a gigabyte of memory."""
     with pytest.raises(MalformedMessage, match="too many fields"):

@@ -88,10 +88,8 @@ class SimulatedRemote(GrpcRemoteNode):
     def applied_index(self) -> int:
         return self._applied_index
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
-        super().bind(cluster_id, cluster_uid, forward=forward, caller=caller)
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
+        super().bind(cluster_id, cluster_uid, forward=forward)
         self._queries.metadata = self._metadata
 
     def _enter_loop(self) -> None:

@@ -112,13 +112,11 @@ _REQUEST_TIMEOUT: Final = 30.0
 #: Size limit of requests without payload (`Rpc.has_payload`).
 _SMALL_BYTES: Final = 256 * 1024
 #: The limit for the number of protobuf fields in a request, because each field costs much more
-#: memory than bytes. For SendMessage, it includes the fields of the Raft message inside.
+#: memory than bytes.
 _MAX_FIELDS: Final = 8_192
 #: The same limit for a batch of proposals or queries, which has one field for each item. Our client
 #: sends at most half as many.
 _MAX_PROPOSALS: Final = 65_536
-#: The number of the field `message` in SendMessageRequest.
-_MESSAGE_FIELD: Final = 1
 
 _Handler: TypeAlias = "grpc.RpcMethodHandler[_Q, _A]"
 #: Checks the caller of the RPC with this name, counts the call, and waits for its turn.
@@ -181,9 +179,8 @@ def decode_request(parse: Callable[[bytes], _Q], name: str, data: bytes) -> _Q:
     rpc = RPCS.get(name)
     if rpc is not None and not rpc.has_payload and len(data) > _SMALL_BYTES:
         raise MalformedMessage(f"a {what} has {len(data)} bytes; the limit is {_SMALL_BYTES}")
-    within = _MESSAGE_FIELD if name == "SendMessage" else 0
     max_fields = _MAX_PROPOSALS if name in ("ProposeStream", "QueryStream") else _MAX_FIELDS
-    check_fields(data, max_fields, f"a {what}", within=within)
+    check_fields(data, max_fields, f"a {what}")
     return codec.decode_with(parse, data, what)
 
 

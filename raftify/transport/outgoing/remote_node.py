@@ -42,7 +42,7 @@ from raftify.callers import Caller
 from raftify.concurrency.event_loop import keep_timers_running
 from raftify.concurrency.tasks import Deadline
 from raftify.config import Config
-from raftify.core.types import ConfChangeV2, Message
+from raftify.core.types import ConfChangeV2
 from raftify.errors import (
     ConfigError,
     MalformedMessage,
@@ -80,7 +80,6 @@ from raftify.transport.protocol import rpcs
 from raftify.transport.protocol.handshake import caller_metadata, is_accepted
 from raftify.transport.protocol.rpcs import A, Q, Rpc
 from raftify.wire import codec
-from raftify.wire import eraftpb_pb2 as epb
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.records import (
     BackupChunk,
@@ -274,12 +273,6 @@ class RpcClient(ABC):
     async def read_stacks(self, *, timeout: float) -> str:
         return (await self._call(rpcs.READ_STACKS, pb.Empty(), timeout=timeout)).text
 
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        # RawMessage and eraftpb.Message have the same encoding.
-        raw = codec.message_to_wire(message).SerializeToString()
-        request = pb.SendMessageRequest(message=codec.parse(epb.Message, raw))
-        await self._call(rpcs.SEND_MESSAGE, request, timeout=timeout)
-
 
 class GrpcRemoteNode(RpcClient):
     """A connection to a node over one gRPC channel. Proposals and reads use streams.
@@ -323,12 +316,8 @@ class GrpcRemoteNode(RpcClient):
     def applied_index(self) -> int:
         return self._proposals.applied_index
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
         """See `RemoteNode.bind`. A stream that is already open is not affected."""
-        if caller is not None:
-            self._caller, self._to_id = caller, caller.to_id
         self._metadata = caller_metadata(
             cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
         )

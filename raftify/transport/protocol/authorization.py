@@ -45,7 +45,6 @@ from raftify.transport.protocol.rpcs import (
     CHANGE_CONFIG,
     PROPOSE,
     REQUEST_ID,
-    SEND_MESSAGE,
     SNAPSHOT_TURN,
     Rpc,
 )
@@ -149,9 +148,7 @@ def check_request(
         if request.force:
             raise PermissionDenied("a machine that is not a member cannot use force=True")
         service.check_join(caller.machine_name, codec.conf_change_from_wire(request.change))
-    elif rpc is SEND_MESSAGE or rpc is SNAPSHOT_TURN:
-        named = getattr(request.message, "from") if rpc is SEND_MESSAGE else request.node_id
-        if named != caller.node_id:
-            raise PermissionDenied(
-                f"node {caller.node_id} called {rpc.name} in the name of node {named}"
-            )
+    elif rpc is SNAPSHOT_TURN and request.node_id != caller.node_id:
+        raise PermissionDenied(
+            f"node {caller.node_id} called {rpc.name} in the name of node {request.node_id}"
+        )

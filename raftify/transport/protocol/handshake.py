@@ -354,26 +354,6 @@ def check_messages(messages: Sequence[Message], handshake: Handshake, *, to_id: 
             _check_type(message)
 
 
-def validate_unary_message(message: Message, *, to_id: int) -> None:
-    """Check a message that came outside of a stream.
-
-    Raises:
-        PeerRejected: the message has no sender, or is for another node.
-        StepLocalMessage: the message has a local type.
-        MalformedMessage: the message is a snapshot without a file.
-    """
-    if message.from_ == INVALID_ID:
-        raise PeerRejected(
-            f"the {message.msg_type.name} message has no sender: set `from` to the id of a member"
-        )
-    if message.to != to_id:
-        raise PeerRejected(
-            f"this is node {to_id}, but the {message.msg_type.name} message is for node "
-            f"{message.to}: check the address"
-        )
-    _check_type(message)
-
-
 def _check_type(message: Message) -> None:
     """Raise StepLocalMessage or MalformedMessage if a peer must not send this message type."""
     if message.msg_type in LOCAL_MESSAGE_TYPES:

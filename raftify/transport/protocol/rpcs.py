@@ -51,7 +51,6 @@ from raftify.latency import Latencies
 from raftify.peers import Membership
 from raftify.transport.connection.channel import payload_limit
 from raftify.transport.interface import CallerRole, LeaderApi, NodeApi, VerifiedCaller
-from raftify.transport.protocol.handshake import validate_unary_message
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.records import (
@@ -86,7 +85,7 @@ class Rpc(Generic[Q, A]):
         default_timeout: the `Config` setting that applies if the caller sets no time limit.
         roles: the callers that may make the call; see `authorization.authorize`.
         is_mutation: the call may have taken effect if its response is lost.
-        has_payload: the request carries an entry, a query or a message, so it may be as large as
+        has_payload: the request carries an entry or a query, so it may be as large as
             `Config.max_grpc_message_bytes`. Other requests are limited to 256 KiB.
         any_cluster: also serve callers of another cluster with the same name. A handshake is
             ignored, so no caller has the role of a member.
@@ -396,16 +395,6 @@ async def READ_STATE(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.Re
 @_rpc("ReadStacks", "request_timeout", _ADMIN, is_mutation=False)
 async def READ_STACKS(_node: NodeApi, _request: pb.Empty, _timeout: float) -> pb.ReadStacksResponse:
     return pb.ReadStacksResponse(text=format_stacks())
-
-
-@_rpc("SendMessage", "request_timeout", _MEMBER, has_payload=True)
-async def SEND_MESSAGE(node: NodeApi, request: pb.SendMessageRequest, timeout: float) -> pb.Empty:
-    # eraftpb.Message and RawMessage have the same encoding, and the codec reads RawMessage only.
-    raw = codec.parse(pb.RawMessage, request.message.SerializeToString())
-    message = codec.message_from_wire(raw)
-    validate_unary_message(message, to_id=message.to)
-    await node.send_message(message, timeout=timeout)
-    return pb.Empty()
 
 
 def _changed(membership: Membership) -> pb.ChangeConfigResponse:

@@ -55,7 +55,7 @@ async def test_no_read_sees_half_of_an_entry() -> None:
     machine = Accounts()
     async with single(machine) as raft:
         await raft.ready()
-        transfer = raft.propose_nowait(b"move")
+        transfer = asyncio.create_task(raft.propose(b"move"))
         await asyncio.to_thread(machine.has_begun.wait, 30)
         with pytest.raises(DeadlineExceeded):
             await raft.read(Accounts.snapshot, stale=True, timeout=0.05)

@@ -36,7 +36,6 @@ from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import first_chunk, pack_batch
 from raftify.wire.records import SnapshotDescriptor
-from tests.robustness.attacks.malformed_requests import send_message_request
 from tests.support.attacks.target import CALL_SECONDS, SERVICE, Call, Target, adding, send_all
 
 Result = type[RaftifyError] | grpc.StatusCode
@@ -152,9 +151,10 @@ class Connection:
         batch = [self.message(kind, term) for kind in (MessageType.HEARTBEAT, MessageType.APPEND)]
         return await self.stream("Messages", pack_batch(batch))
 
-    async def send_term(self, term: int, *, as_node: bool = True) -> Result:
-        request = send_message_request(self.message(MessageType.HEARTBEAT, term))
-        return await self.call("SendMessage", request, as_node=as_node)
+    async def call_as_member(self, *, as_node: bool = True) -> Result:
+        """Make a unary call that only a member may make."""
+        request = pb.SnapshotTurnRequest(node_id=self.node_id)
+        return await self.call("SnapshotTurn", request, as_node=as_node)
 
     async def send_snapshot(self, term: int) -> Result:
         """Send a valid snapshot whose state has only the name FORGED."""

@@ -12,12 +12,11 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftify.core.types import Entry, Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.transport.protocol.handshake import SENDER_PROOF_KEY, Metadata, is_accepted
-from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import first_chunk, pack_batch
 from raftify.wire.records import SnapshotDescriptor
 from tests.support.attacks.checksum import with_checksum
-from tests.support.attacks.fuzz_data import corrupted, field, fuzzed_message, nested
+from tests.support.attacks.fuzz_data import corrupted, fuzzed_message, nested
 from tests.support.attacks.target import LEARNER_IDS, LEARNER_STORE_ID, Target, send_all
 
 METHODS = pb.DESCRIPTOR.services_by_name["RaftService"].methods
@@ -42,15 +41,7 @@ def random_request(random: Random, name: str, kind: type[ProtobufMessage]) -> by
         # An incomplete field at the end makes the request invalid.
         return corrupted(random, fuzzed_message(random, kind)) + b"\x0a\x7f\x00"
     data = fuzzed_message(random, kind)
-    if name == "SendMessage":
-        # The node checks the sender before it decodes the message, and the receiver afterwards.
-        ids = Message(MessageType(0), to=FAR, from_=LEARNER_IDS[0])
-        return data + send_message_request(ids)
     return with_checksum(data) if name == "Messages" and random.random() < 0.7 else data
-
-
-def send_message_request(message: Message) -> bytes:
-    return field(1, codec.message_to_wire(message).SerializeToString())
 
 
 async def random_requests(target: Target, random: Random) -> None:
@@ -76,7 +67,7 @@ async def wrong_number_of_requests(target: Target, random: Random) -> None:
             # A gRPC server does not respond to a unary call without a request.
             await asyncio.wait((asyncio.ensure_future(call.code()),), timeout=0.1)
             call.cancel()
-        for name in ("Propose", "GetPeers", "SendMessage"):
+        for name in ("Propose", "GetPeers"):
             call = target.stream(channel, name, target.learner_handshake())
             with suppress(grpc.aio.AioRpcError):
                 for _ in range(3):
@@ -208,9 +199,6 @@ async def messages_of_old_terms(target: Target, random: Random) -> None:
             await target.stream_all(
                 channel, "Messages", target.learner_handshake(), [pack_batch([message]) * 1]
             )
-        for message in batch:
-            request = send_message_request(message)
-            await target.unary(channel, "SendMessage", request, target.learner_handshake())
 
 
 async def messages_of_non_members(target: Target, random: Random) -> None:
@@ -227,20 +215,16 @@ async def messages_of_non_members(target: Target, random: Random) -> None:
         async with target.channel() as channel:
             code = await target.stream_all(channel, "Messages", metadata, [pack_batch(batch)])
             assert code is not grpc.StatusCode.OK
-            request = send_message_request(batch[0])
-            code = await target.unary(channel, "SendMessage", request, metadata)
-            assert code is not grpc.StatusCode.OK
 
 
 async def message_of_a_wiped_member(target: Target, random: Random) -> None:
-    """Send a vote of a member that has lost its log, by the unary call `SendMessage`."""
+    """Send a vote of a member that has lost its log."""
     member = target.other_members()[0]
     vote = Message(MessageType.REQUEST_VOTE_RESPONSE, to=target.node_id, from_=member, term=FAR)
-    request = send_message_request(vote)
     async with target.channel() as channel:
         for handshake in (target.handshake(member, "wiped"), target.handshake(member, "")):
             assert (
-                await target.unary(channel, "SendMessage", request, handshake)
+                await target.stream_all(channel, "Messages", handshake, [pack_batch([vote])])
                 is not grpc.StatusCode.OK
             )
 

@@ -88,7 +88,7 @@ async def idle_connections(target: Target, random: Random) -> None:
 
 async def headers_without_data(target: Target, random: Random) -> None:
     """Start many calls on each connection, with and without a handshake, but send no requests."""
-    names = (*_STREAMING_CALLS, "Propose", "SendMessage", "GetPeers")
+    names = (*_STREAMING_CALLS, "Propose", "GetPeers")
     calls: list[tuple[RawConnection, int]] = []
     async with connections(target, 20, preface=True) as opened:
         for connection in opened:
@@ -234,7 +234,7 @@ async def large_requests(target: Target, random: Random) -> None:
                 await target.stream_all(channel, "Messages", metadata, [with_checksum(data)])
             for data in (empties, one_field):
                 await target.stream_all(channel, "InstallSnapshot", metadata, [data])
-            for name in ("ChangeConfig", "SetPeers", "SendMessage", "RequestId", "GetPeers"):
+            for name in ("ChangeConfig", "SetPeers", "RequestId", "GetPeers"):
                 for data in (empties, one_field):
                     await target.unary(channel, name, data, metadata)
             await target.stream_all(
@@ -251,7 +251,6 @@ async def parallel_large_requests(target: Target, random: Random) -> None:
     async def send() -> None:
         async with target.channel() as channel:
             for _ in range(round(3 * target.hold)):
-                await target.unary(channel, "SendMessage", request, metadata)
                 await target.stream_all(channel, "Messages", metadata, [with_checksum(request)])
                 await target.stream_all(channel, "ProposeStream", (), [request])
 
@@ -279,7 +278,6 @@ async def many_empty_fields(target: Target, random: Random) -> None:
             )
             await target.stream_all(channel, "ProposeStream", (), [empty_fields])
             await target.unary(channel, "SetPeers", empty_fields)
-            await target.unary(channel, "SendMessage", field(1, b"\x3a\x00" * MIB), metadata)
 
 
 async def unread_results(target: Target, random: Random) -> None:

@@ -141,7 +141,7 @@ async def send_forgeries(cluster: Cluster, target: Target) -> None:
         async with attacker.connect(target) as connection:
             assert await connection.stream_term(FORGED_TERM) is on_streams, attacker
             assert await connection.send_snapshot(FORGED_TERM) is on_streams, attacker
-            assert await connection.send_term(FORGED_TERM) is on_calls, attacker
+            assert await connection.call_as_member() is on_calls, attacker
 
 
 # -- messages and rejections ----------------------------------------------------------------
@@ -152,7 +152,7 @@ async def test_terms_and_snapshots_of_non_members_are_rejected(cluster: Cluster)
     for target in (leader, peer_port(follower)):
         await send_forgeries(cluster, target)
     async with cluster.callers["outsider"].claiming(other.node_id).connect(leader) as connection:
-        assert await connection.send_term(FORGED_TERM, as_node=False) is PermissionDenied
+        assert await connection.call_as_member(as_node=False) is PermissionDenied
 
 
 async def test_a_node_without_a_leader_accepts_only_unblocked_former_members(
@@ -206,7 +206,6 @@ async def test_not_even_a_member_can_use_up_the_terms(cluster: Cluster) -> None:
         async with cluster.callers["member"].connect(target) as connection:
             assert await connection.stream_term(MAX_TERM) is OK  # the node drops the messages
             assert await connection.send_snapshot(MAX_TERM) is OK
-            assert await connection.send_term(MAX_TERM) is OK
 
 
 # -- roles ----------------------------------------------------------------------------------
@@ -221,7 +220,7 @@ async def test_each_role_can_make_only_its_calls(cluster: Cluster) -> None:
         "removed": join,
         "read-only": read,
         "client": read | {"Propose", "ProposeStream"},
-        "admin": CALLS - {"SendMessage", "SnapshotTurn", "StateDigest"},
+        "admin": CALLS - {"SnapshotTurn", "StateDigest"},
         "member": CALLS,
     }
     follower = (await cluster.targets())[1]
@@ -483,10 +482,9 @@ async def test_a_malicious_member_can_raise_terms_replace_the_state_and_stop_nod
     target, term = (await cluster.targets())[0], FORGED_TERM
     node = cluster.process_of(target)
     async with member.connect(target) as connection:
-        for send in (connection.stream_term, connection.send_term):
-            assert await send(term) is OK
-            await until_dumped(node, "term", term)
-            term += FORGED_TERM
+        assert await connection.stream_term(term) is OK
+        await until_dumped(node, "term", term)
+        term += FORGED_TERM
         assert await connection.send_snapshot(term) is OK
         await until_dumped(node, "counts", {FORGED: 1})
     # The forged snapshot has no store ids, so its receiver can no longer verify a rejection.

@@ -38,7 +38,7 @@ def _batch(data: bytes) -> None:
     with suppress(errors.MalformedMessage):
         fragments.add(data, allowed=True)
     framing.check_all_fields(data, 16, pb.MessageBatch.DESCRIPTOR)
-    framing.check_fields(data, 16, "batch", within=1)
+    framing.check_fields(data, 16, "batch")
     with suppress(errors.MalformedMessage):  # `unpack_batch` calls it only for megabytes
         framing.check_nested_sizes(
             data, "", outer_field=1, inner_field=7, min_bytes=1, max_count=9, max_other_fields=9

@@ -190,8 +190,9 @@ class MembershipNemesis(Actor):
         node = await self._start_machine()
         role = self.random.choice([InitialRole.VOTER, InitialRole.VOTER, InitialRole.LEARNER])
         async with self._connect() as changes:
-            membership = await changes.add_peer(node.id, node.address, role, timeout=_TIMEOUT)
-        self._check_added(membership, Peer(node.id, node.address, initial_role=role))
+            peer = Peer(node.id, node.address, initial_role=role)
+            membership = await changes.add_peers(Peers([peer]), timeout=_TIMEOUT)
+        self._check_added(membership, peer)
 
     async def _add_several_peers(self) -> None:
         """Add two machines with metadata in one change. One of them may be a learner."""

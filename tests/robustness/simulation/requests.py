@@ -9,6 +9,7 @@ from random import Random
 from typing import Any
 
 from raftify.client.client import RaftServiceClient
+from raftify.core import RawNode
 from raftify.core.types import Message, MessageType
 from raftify.errors import ConfChangeRejected, ConfigError, OutcomeUnknown, RaftifyError
 from raftify.testing.fault_injection.context import (
@@ -21,6 +22,7 @@ from raftify.testing.history.recorder import Call
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
 from tests.support.simulated_attacker import attack_by_outsider
+from tests.support.simulation import inject_message, start_proposal
 
 #: Timeout of each request.
 _TIMEOUT = 3.0
@@ -81,7 +83,7 @@ async def step_down(context: RunContext, _random: Random) -> None:
 async def ping(context: RunContext, _random: Random) -> None:
     """Let the leader send heartbeats immediately."""
     node = context.require_leader()
-    await node.raft.ping(timeout=_TIMEOUT)
+    await node.call(lambda raft: raft._node.context.loop_executor.call(RawNode.ping, _TIMEOUT))
 
 
 async def concurrent_proposals(context: RunContext, random: Random) -> None:
@@ -222,7 +224,7 @@ async def write_without_waiting(context: RunContext, random: Random) -> None:
         elif isinstance(error, context.recorder.no_effect_errors):
             call.failed()
 
-    proposal = node.process.run(node.facade.propose_nowait, data)
+    proposal = start_proposal(node, data)
     if random.random() < 0.8:
         node.process.run(proposal.add_done_callback, record)
 
@@ -353,7 +355,7 @@ class MessageReplayer(Observer):
 
 
 async def replayed_message(context: RunContext, random: Random) -> None:
-    """Deliver an old message again, by `Raft.send_message` or by a client."""
+    """Deliver an old message again."""
     messages = context.observer(MessageReplayer).messages
     if not messages:
         raise NotPossible("there are no old messages")
@@ -363,15 +365,7 @@ async def replayed_message(context: RunContext, random: Random) -> None:
     if None in nodes or any(machine.disk_lost or machine.reserved for machine in machines):
         # Raft permits duplicates only if the disks of both nodes have kept their state.
         raise NotPossible("the sender or the receiver was removed or replaced")
-    sender, node = nodes
-    assert sender is not None
-    assert node is not None
-    if random.random() < 0.5 or not sender.running:
-        await node.raft.send_message(message, timeout=_TIMEOUT)
-    else:
-        store_id = sender.runtime.state.identity.store_id
-        async with _connect(context, node) as client:
-            await client.send_message(message, store_id=store_id)
+    await inject_message(context.cluster.nodes[message.to], message)
 
 
 REQUESTS = (

@@ -30,7 +30,7 @@ from raftify.testing.simulation import LinkConditions, SimulatedCluster, Simulat
 from raftify.transport.interface import Handshake
 from tests.robustness.simulation.disk_loss import _try_find_removable_node
 from tests.robustness.simulation.helpers import context_of
-from tests.support.simulation import follower, simulated
+from tests.support.simulation import follower, simulated, start_proposal
 
 
 def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerHandlers:
@@ -333,8 +333,7 @@ def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() 
             del vars(cluster)["converge"]
             index = await cluster.converge()
             cluster.network.set_conditions(LinkConditions(delay=0.02))
-            assert leader.process is not None
-            leader.process.run(leader.raft.propose_nowait, WithHeader(CLOCK_ENTRY))
+            start_proposal(leader, WithHeader(CLOCK_ENTRY))
             await asyncio.sleep(0.01)
             assert leader.raft.metrics().last_index > index
             return index

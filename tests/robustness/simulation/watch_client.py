@@ -205,14 +205,13 @@ class WatchClient(Actor):
         """Check the methods that return the state of a node. They must work in every state."""
         context, raft = self.context, node.raft
         try:
-            report, peers = raft.inspect(decoder=bytes.hex), raft.get_peers()
+            report = raft.inspect(decoder=bytes.hex)
+            raft.get_peers()
         except ConfigError as error:
             context.fail(f"{node} cannot be inspected", error)
             return
         if report.node_id != node.id or raft.get_id() != node.id:
             context.fail(f"{node} returned the id {report.node_id}")
-        if raft.get_cluster_size() != len(peers):
-            context.fail(f"{node} has {len(peers)} peers, but another cluster size")
 
     def _had_no_fault(self, node: SimulatedNode, start_count: int, since: float) -> bool:
         """Return True if the same process runs, was never paused, and had a correct clock."""

@@ -12,7 +12,6 @@ import pytest
 from raftify import Config, MemStorage, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_OK, main
 from raftify.config.secret import HOLDER_NAME, generate_secret
-from raftify.core.types import Message, MessageType
 from raftify.errors import (
     CertificateRejected,
     DeadlineExceeded,
@@ -20,6 +19,9 @@ from raftify.errors import (
     PermissionDenied,
 )
 from raftify.transport.connection.authority import issue_from_secret
+from raftify.transport.interface import Handshake
+from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.transport.protocol.handshake import sender_proof
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -186,10 +188,24 @@ async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path)
                 await client.request_id(free_address())
         async with client_with("admin") as client:
             await client.read_state()
-            message = Message(MessageType.HEARTBEAT_RESPONSE, from_=follower.id, to=leader.id)
-            store_id = follower.raft._node.state.identity.store_id
+            as_member = Handshake(
+                Config.cluster_id,
+                follower.id,
+                leader.id,
+                sender_proof=sender_proof(
+                    follower.raft._node.state.identity.store_id, follower.id, leader.id
+                ),
+            )
+            remote = GrpcRemoteNode(
+                leader.address,
+                client._endpoints._config,
+                cluster_id=Config.cluster_id,
+                to_id=leader.id,
+                caller=as_member,
+            )
             with pytest.raises(PermissionDenied, match="does not have the secret"):
-                await client.send_message(message, store_id=store_id)
+                await remote.snapshot_turn(follower.id, timeout=10)
+            await remote.close()
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import pytest
 from addons.objects.tests.locks.depot import Depot, client_of, use
 from addons.objects.tests.server.single import single
 from addons.objects.tests.support.states import Bank, Members, replicated
-from raftify import Config, ConfigError, Raft
+from raftify import Config, ConfigError, Peers, Raft
 from raftify_objects import (
     Client,
     HeldLock,
@@ -222,7 +222,7 @@ async def test_only_a_class_of_the_user_gets_the_warning_about_threads(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(Raft, "get_cluster_size", lambda _raft: 3)
+    monkeypatch.setattr(Raft, "get_peers", lambda _raft: Peers({1: "a:1", 2: "b:1", 3: "c:1"}))
     async with single(kind, tmp_path, is_served=False) as node:
         await node.ready()
     assert caplog.text.count("runs on threads") == warnings
