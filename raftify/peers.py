@@ -226,10 +226,10 @@ class Membership:
         predecessor_uids: `cluster_uid` of the clusters that `raftify-cli recover` created this one
             from, the oldest first. Usually empty.
         feature_level: all members support the features of this level, now and in future: nodes of
-            older releases are rejected. It increases only with `Raft.raise_feature_level`. Before a
+            older releases are rejected. It increases only with `raise_feature_level`. Before a
             leader appends a new kind of entry, it must check that the level is high enough.
             New clusters have the highest level of their release.
-        blocked_names: names of the machines that must not join; see `Raft.block_machines`.
+        blocked_names: names of the machines that must not join; see `raft.admin.block_machines`.
         restore_id: is new after each restore from a backup or a snapshot, and empty before the
             first. `recover` keeps it. So a program can notice that its data may be that of a drill.
         random_uid: identifies the cluster in backups. It equals `cluster_uid`, except after

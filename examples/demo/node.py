@@ -47,7 +47,7 @@ async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
         await raft.ready(timeout=STEP_TIMEOUT_SECONDS)
 
         async def state() -> dict[str, object]:
-            return {**raft.inspect().as_dict(), "writes": len(raft.state_machine().counts)}
+            return {**raft.admin.inspect().as_dict(), "writes": len(raft.state_machine().counts)}
 
         async def propose(write_id: str) -> int:
             return await raft.propose(Write(write_id))

@@ -127,7 +127,7 @@ async def get_peers(request: web.Request) -> web.Response:
 @routes.get("/debug")
 async def debug(request: web.Request) -> web.Response:
     return web.json_response(
-        text=json.dumps(request.app[RAFT].inspect().as_dict(), indent=2) + "\n"
+        text=json.dumps(request.app[RAFT].admin.inspect().as_dict(), indent=2) + "\n"
     )
 
 
@@ -145,7 +145,7 @@ async def leave(request: web.Request) -> web.Response:
 @routes.post("/snapshot")
 @routes.get("/snapshot", allow_head=False)
 async def create_snapshot(request: web.Request) -> web.Response:
-    return web.json_response({"index": await request.app[RAFT].make_snapshot()})
+    return web.json_response({"index": await request.app[RAFT].admin.make_snapshot()})
 
 
 @routes.post("/transfer_leader/{id}")
@@ -155,7 +155,7 @@ async def transfer_leader(request: web.Request) -> web.Response:
     if not (text.isascii() and text.isdigit()):
         message = f"the node id must be a number, not {text!r}"
         return error_response("BadRequest", message, HTTPStatus.BAD_REQUEST)
-    await request.app[RAFT].transfer_leader(int(text))
+    await request.app[RAFT].admin.transfer_leader(int(text))
     return web.json_response({"leader_id": int(text)})
 
 
@@ -170,7 +170,7 @@ async def campaign(request: web.Request) -> web.Response:
     if node_id not in (*conf.voters, *conf.voters_outgoing):
         message = f"node {node_id} is a learner and cannot become leader"
         return error_response("NotVoter", message, HTTPStatus.CONFLICT)
-    await raft.campaign()
+    await raft.admin.campaign()
     return web.json_response({"campaigning": node_id})
 
 
@@ -179,7 +179,7 @@ async def campaign(request: web.Request) -> web.Response:
 async def demote(request: web.Request) -> web.Response:
     """Give up leadership. Both numbers are ignored, because only an election may set them."""
     raft = request.app[RAFT]
-    await raft.step_down()
+    await raft.admin.step_down()
     return web.json_response({"demoted": raft.get_id()})
 
 
@@ -188,7 +188,7 @@ async def demote(request: web.Request) -> web.Response:
 async def leave_joint(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     index_before = raft.metrics().membership.index
-    membership = await raft.leave_joint()
+    membership = await raft.admin.leave_joint()
     if membership.index == index_before:
         message = "the cluster is not in a joint configuration"
         return error_response("NotJoint", message, HTTPStatus.CONFLICT)

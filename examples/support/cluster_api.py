@@ -68,7 +68,7 @@ class ClusterApi:
         node_id = parse_node_id(await read_json(request))
         self.check_has_cluster()
         try:
-            await self._raft.transfer_leader(node_id, timeout=timeout_of(request))
+            await self._raft.admin.transfer_leader(node_id, timeout=timeout_of(request))
         except RaftifyError:
             self._check_members({node_id})
             raise
@@ -93,7 +93,9 @@ class ClusterApi:
             raise bad_request(f"nodes {unknown} are not members: add them with /add-learner first")
 
     async def snapshot(self, request: Request) -> Response:
-        return JSONResponse({"index": await self._raft.make_snapshot(timeout=timeout_of(request))})
+        return JSONResponse(
+            {"index": await self._raft.admin.make_snapshot(timeout=timeout_of(request))}
+        )
 
     async def metrics(self, _request: Request) -> Response:
         return metrics_response(self._raft.metrics())

@@ -15,7 +15,7 @@ from examples.support.children import Child, Children, free_ports
 NODE_IDS = (1, 2, 3)
 STEP_TIMEOUT_SECONDS = 30.0
 
-# The result of a node's `state` command: `Raft.inspect()` and values of the program.
+# The result of a node's `state` command: `raft.admin.inspect()` and values of the program.
 NodeState = Mapping[str, Any]
 
 

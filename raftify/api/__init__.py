@@ -1,6 +1,7 @@
 """Class `Raft`, the node behind it, and the handlers of that node's calls.
 
 raft.py              `Raft`
+admin.py             `NodeAdmin`: the rare calls of `raft.admin`
 arguments.py         checks the arguments of a start, and creates the settings and the transport
 creation.py          opens the storage, and creates the node
 node.py              `RaftNode`, which creates, runs and stops all parts of a node

@@ -31,7 +31,7 @@ _FAILED: Final = Health(*["the node has failed to start"] * 3)
 class NodeMonitor:
     """Reads the state of a node from any thread, also before its start and after its stop.
 
-    `serve_http` and `export_metrics` use it. It is the attribute `monitor` of a `Raft`. A class
+    `serve_http` and `export_metrics` use it. It is the attribute `_monitor` of a `Raft`. A class
     that creates its `Raft` later creates its own monitor, and calls `follow` at each start.
 
     Attributes:

@@ -8,6 +8,7 @@ There are two ways to create a node. `bootstrap` takes an id and a storage, as i
 `open` takes a directory and the addresses of the cluster, and the node finds its id itself.
 
 The calls that change the membership are in `MembershipChanges`, which the client also has.
+The rare calls are in `NodeAdmin`.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from random import Random
 from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from raftify.api import join_leave
+from raftify.api.admin import NodeAdmin
 from raftify.api.arguments import (
     check_bootstrap,
     check_machine,
@@ -72,12 +74,10 @@ from raftify.errors import (
     StorageLocked,
     is_retryable,
 )
-from raftify.errors.arguments import as_list, check_bool, check_int, seconds, user_path
+from raftify.errors.arguments import as_list, check_bool, seconds, user_path
 from raftify.errors.text import line_logger
 from raftify.errors.timeouts import without_timeout
-from raftify.health.report import EntryDecoder, with_decoded
 from raftify.node.extension import Extension
-from raftify.node.state import RuntimeConfig
 from raftify.peers import (
     ClusterJoinTicket,
     Membership,
@@ -94,7 +94,7 @@ from raftify.storage.interface import StableStorage
 from raftify.transport.interface import NodeApi, Transport
 from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
-from raftify.wire.report import Metrics, NodeReport, RunningState
+from raftify.wire.report import Metrics, RunningState
 
 T = TypeVar("T")
 
@@ -506,7 +506,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
         Raises:
             ConfChangeRejected: this is the last voter (use `quit`), or the removal needs `force`,
-                or the configuration is joint until `leave_joint` is called.
+                or the configuration is joint until `admin.leave_joint` is called.
             NoLeader: no leader accepted the removal within `timeout`. The node keeps running.
             OutcomeUnknown: the removal may take effect. The node keeps running until then.
             DeadlineExceeded: the node was removed, but a majority has not confirmed it within
@@ -972,30 +972,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         await state.wait_until(has_leader, timeout=timeout, what="an election")
         return leader_id
 
-    async def transfer_leader(
-        self, node_id: int | None = None, *, timeout: float | None = None
-    ) -> int:
-        """Transfer leadership to another voter; return its id when it leads (thesis section 3.10).
-
-        If the call is cancelled, the transfer may still happen.
-
-        Args:
-            node_id: the new leader; by default a healthy voter that has caught up.
-            timeout: seconds; by default `Config.conf_change_request_timeout`.
-
-        Raises:
-            ConfigError: `node_id` is not a valid id.
-            ConfChangeRejected: the node is not a voter or is stopping, or no other voter is active.
-            OutcomeUnknown: the node did not become leader within an election timeout. It may still
-                do so, or another node was elected.
-            NoLeader: the cluster has no leader.
-        """
-        node = self._node
-        if node_id is not None:
-            check_node_id(node_id)
-        timeout = seconds(timeout, node.config.conf_change_request_timeout)
-        return await node.leader.transfer_leader(node_id or INVALID_ID, timeout=timeout)
-
     def on_leader_change(
         self, start: LeaderCallback, stop: LeaderCallback | None = None
     ) -> LeaderTask:
@@ -1033,62 +1009,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         self._node.state.check_loop()
         return LeaderTask(self._node, start, stop)
 
-    async def step_down(self, *, timeout: float | None = None) -> None:
-        """Give up leadership without a successor. On a follower this has no effect.
-
-        The cluster elects a leader after an election timeout, possibly this node again. To avoid
-        the pause, use `transfer_leader`.
-
-        Raises:
-            DeadlineExceeded: not processed within `timeout` seconds. It may still happen.
-            NodeStopped: the node is not running.
-        """
-        node = self._node
-        await node.api.step_down(timeout=seconds(timeout, node.config.request_timeout))
-
-    async def campaign(self, *, timeout: float | None = None) -> None:
-        """Start an election now, without waiting for the election timeout.
-
-        Returns when the campaign has started. It has no effect on a leader or a non-voter. Members
-        that still hear their leader do not vote; use `transfer_leader` to replace that one.
-
-        Raises:
-            DeadlineExceeded: not processed within `timeout` seconds. It may still happen.
-            NodeStopped: the node is not running.
-        """
-        node = self._node
-        await node.api.campaign(timeout=seconds(timeout, node.config.request_timeout))
-
-    # -- snapshots and the log --------------------------------------------------------------
-
-    async def make_snapshot(self, *, timeout: float | None = None) -> int:
-        """Take a snapshot of this node's state machine now; return the log index of its state.
-
-        Raises:
-            SnapshotTemporarilyUnavailable: a membership change is being applied, or a snapshot is
-                being received. Try again.
-            DeadlineExceeded: not finished within `timeout` seconds. The snapshot continues.
-            NodeStopped: the node is not running.
-        """
-        node = self._node
-        timeout = seconds(timeout, node.config.snapshot_timeout)
-        return await node.api.make_snapshot(timeout=timeout)
-
-    async def purge_log(self, index: int, *, timeout: float | None = None) -> int:
-        """Compact this node's log up to `index`, but not beyond its latest snapshot.
-
-        A follower that needs compacted entries receives the snapshot instead. Returns the last
-        compacted index.
-
-        Raises:
-            ConfigError: `index` is not a valid index.
-            DeadlineExceeded: not finished within `timeout` seconds. The compaction continues.
-        """
-        check_int("index", index)
-        node = self._node
-        timeout = seconds(timeout, node.config.snapshot_timeout)
-        return await node.api.purge_log(index, timeout=timeout)
-
     # -- inspection -------------------------------------------------------------------------
 
     def state_machine(self) -> Machine_co:
@@ -1098,13 +1018,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         `read`. Do not modify it, because the other replicas would not get the change.
         """
         return self._node.state_machine
-
-    def storage(self) -> StableStorage:
-        """Return this node's storage, for reading.
-
-        Do not write to it, because the node keeps the state of its log in memory.
-        """
-        return self._node.storage
 
     def metrics(self) -> Metrics:
         """Return the current metrics of this node, an immutable value."""
@@ -1138,33 +1051,12 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         return Wait(self._node, seconds(timeout, self._node.config.proposal_timeout))
 
-    def inspect(self, *, decoder: EntryDecoder | None = None) -> NodeReport:
-        """Return the node's metrics, its internal state and its last log entries.
-
-        A stopped node returns its last report. `as_dict()` converts the result for JSON.
-
-        Args:
-            decoder: the `entry_type` of the program, or a function from bytes to an object with a
-                readable `str`. Each proposal then has its `text`, or the decoder's exception in
-                `decode_error`.
-
-        Raises:
-            TypeError: `decoder` is neither.
-        """
-        report = self._node.inspect()
-        return report if decoder is None else with_decoded(report, decoder)
-
     @property
-    def monitor(self) -> NodeMonitor:
-        """The health checks and the report of this node, for any thread."""
-        return self._monitor
+    def admin(self) -> NodeAdmin:
+        """The rare calls, such as `transfer_leader`, `make_snapshot` and `inspect`."""
+        return NodeAdmin(self, lambda: self._node)
 
     @property
     def _extension(self) -> Extension:
         """The part of the node through which an add-on makes its calls."""
         return self._node.extension
-
-    @property
-    def runtime_config(self) -> RuntimeConfig:
-        """The node's automatic activities: ticks, heartbeats, elections. Each can be disabled."""
-        return self._node.state.runtime_config

@@ -380,14 +380,14 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
     if arguments.block:
         # With certificates, a block applies to the name in the certificate. The `machine_name` of a
         # member without a name is its address, and blocking that would not reject the machine.
-        has_tls = (await client.inspect()).security == "tls"
+        has_tls = (await client.admin.inspect()).security == "tls"
         for unnamed in (i for i in ids if has_tls and not membership.peers[i].name):
             raise ConfChangeRejected(
                 f"node {unnamed} has not reported the name in its certificate: use `member block "
                 "NAME`, and then `member remove` without --block"
             )
         names = {membership.peers[i].machine_name for i in ids}
-        membership = await client.block_machines(sorted(names))
+        membership = await client.admin.block_machines(sorted(names))
         # A machine has two ids while it replaces a lost disk. Both must lose their rights.
         ids = sorted({*ids, *(i for i, p in membership.peers.items() if p.machine_name in names)})
     with EarlierEffect("the machines were blocked" if arguments.block else ""):
@@ -402,7 +402,7 @@ async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Me
         blocked = (await client.get_cluster_view()).membership.blocked_names
         for name in (name for name in arguments.names if name not in blocked):
             print_warning(f"the machine {name!r} is not blocked")
-    membership = await client.block_machines(arguments.names, unblock=arguments.unblock)
+    membership = await client.admin.block_machines(arguments.names, unblock=arguments.unblock)
     for peer in membership.peers.values():
         if peer.machine_name in membership.blocked_names:
             who = with_names(f"node {peer.node_id}", membership)
@@ -432,7 +432,7 @@ async def _leave_joint(client: RaftServiceClient, arguments: argparse.Namespace)
 
 
 def _raise_feature_level(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    membership = _call(arguments, RaftServiceClient.raise_feature_level)
+    membership = _call(arguments, lambda client: client.admin.raise_feature_level())
     text = f"the cluster uses feature level {membership.feature_level}, the highest of its leader"
     print_result(describe_membership(membership), text, raw=arguments.raw)
 
@@ -479,7 +479,7 @@ def _init(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 def _transfer(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     async def transfer(client: RaftServiceClient) -> None:
         target = None if arguments.to is None else await _id(client, arguments.to)
-        leader_id = await client.transfer_leader(target)
+        leader_id = await client.admin.transfer_leader(target)
         text = await _named(client, f"node {leader_id} is the leader")
         print_result({"leader_id": leader_id}, text, raw=arguments.raw)
 
@@ -487,5 +487,5 @@ def _transfer(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    index = _call(arguments, lambda client: client.make_snapshot())
+    index = _call(arguments, lambda client: client.admin.make_snapshot())
     print_result({"index": index}, f"the latest snapshot is at index {index}", raw=arguments.raw)

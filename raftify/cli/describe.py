@@ -199,7 +199,7 @@ async def describe_node(
         PeerUnreachable, DeadlineExceeded, PeerRejected: the node did not respond.
     """
     async with client:
-        report = await client.inspect()
+        report = await client.admin.inspect()
         state = await _read_state(client, decoders) if with_state else None
     if not raw:
         show_node(make_console(), report, state)
@@ -295,7 +295,7 @@ async def describe_metrics(client: RaftServiceClient, *, raw: bool) -> None:
         PeerUnreachable, DeadlineExceeded, PeerRejected: the node did not respond.
     """
     async with client:
-        report = await client.inspect()
+        report = await client.admin.inspect()
     if raw:
         print_json(Metrics(**metrics_fields(report)).as_dict() | {"counts": dict(report.counts)})
     else:

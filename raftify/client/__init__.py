@@ -5,12 +5,13 @@
     leader_call.py    sends a request to the leader, and repeats it if that is safe
     session.py        `Session`: repeated proposals that are applied at most once
     membership.py     the calls that change the membership
+    admin.py          the rare calls of `admin`
     payloads.py       checks the data of a call before it is sent
     spread_reads.py   sends linearizable reads to a random member
     stale_reads.py    sends a stale query to any member that can answer it
 crash_guard.py    keeps a query of an add-on that may have stopped one member away from the others
 
-`Raft` uses `session.py`, `membership.py` and `payloads.py`, too.
+`Raft` uses `session.py`, `membership.py`, `admin.py` and `payloads.py`, too.
 """
 
 from raftify.client.client import RaftServiceClient, create_client

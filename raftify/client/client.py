@@ -6,8 +6,8 @@ the node that they use:
 - Proposals, linearizable reads and changes of the membership go to the leader. They are repeated
   until their deadline after a temporary failure that had no effect. After an unknown outcome, a
   read is repeated, but a write raises OutcomeUnknown. `session` repeats writes safely.
-- `inspect`, `metrics`, `read_state`, `make_snapshot` and `initialize` go to the first address
-  that the client was given. They are not repeated.
+- `metrics`, `read_state`, `initialize`, `admin.inspect` and `admin.make_snapshot` go to the first
+  address that the client was given. They are not repeated.
 - A stale `query` prefers that address, but can use any member (`stale_reads.py`).
 - `get_cluster_view` and `get_peers` prefer the leader, but can use any member.
 
@@ -32,6 +32,7 @@ from collections.abc import (
 )
 from typing import Any, Literal, Self, TypeVar, cast, overload
 
+from raftify.client.admin import Admin
 from raftify.client.crash_guard import CrashGuard
 from raftify.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.client.leader_call import LeaderCall, NodeRequest
@@ -208,6 +209,11 @@ class RaftServiceClient(MembershipChanges):
     async def close(self) -> None:
         """Close all connections. Pending calls fail. A second call has no effect."""
         await self._endpoints.close()
+
+    @property
+    def admin(self) -> ClientAdmin:
+        """The rare calls, such as `transfer_leader`, `make_snapshot` and `inspect`."""
+        return ClientAdmin(self)
 
     # -- proposals and reads ----------------------------------------------------------------
 
@@ -456,28 +462,6 @@ class RaftServiceClient(MembershipChanges):
             call = self._call(self._endpoints.enter(), seconds, repeatable=True)
             return await call.run(request, ask_members=True)
 
-    async def transfer_leader(
-        self, node_id: int | None = None, *, timeout: float | None = None
-    ) -> int:
-        """Transfer leadership to the voter `node_id`; return the id of the new leader.
-
-        Args:
-            node_id: by default a healthy voter that has caught up.
-
-        Raises:
-            ConfChangeRejected: the node is not a voter, or no other voter is active.
-            OutcomeUnknown: the node did not become leader in time; see `Raft.transfer_leader`.
-        """
-        if node_id is not None:
-            check_node_id(node_id)
-
-        async def transfer(node: RemoteNode, remaining: float) -> int:
-            return await node.transfer_leader(node_id or INVALID_ID, timeout=remaining)
-
-        leader_id = await self._on_leader(transfer, self._change_timeout(timeout))
-        self._endpoints.follow(self._endpoints.address_of(leader_id))
-        return leader_id
-
     # -- one node: the one at the client's first address. These calls are not repeated. -------
 
     async def initialize(
@@ -504,20 +488,9 @@ class RaftServiceClient(MembershipChanges):
         """Return the metrics of the node at the client's first address.
 
         Raises:
-            PeerUnreachable, MalformedMessage: see `inspect`.
+            PeerUnreachable, MalformedMessage: see `ClientAdmin.inspect`.
         """
-        return Metrics(**metrics_fields(await self.inspect(timeout=timeout)))
-
-    async def inspect(self, *, timeout: float | None = None) -> NodeReport:
-        """Return the report of the node at the client's first address.
-
-        It has no `last_entries`, because any client may make this call.
-
-        Raises:
-            PeerUnreachable: the node did not answer.
-            MalformedMessage: the response is not a valid report.
-        """
-        return await self._on_node(lambda node, remaining: node.inspect(timeout=remaining), timeout)
+        return Metrics(**metrics_fields(await self.admin.inspect(timeout=timeout)))
 
     async def read_state(self, *, timeout: float | None = None) -> bytes:
         """Return the encoded state machine of the node at the client's first address.
@@ -531,12 +504,6 @@ class RaftServiceClient(MembershipChanges):
         """
         return await self._on_node(
             lambda node, remaining: node.read_state(timeout=remaining), timeout
-        )
-
-    async def make_snapshot(self, *, timeout: float | None = None) -> int:
-        """Take a snapshot on the node at the client's first address; return its log index."""
-        return await self._on_node(
-            lambda node, remaining: node.make_snapshot(timeout=remaining), timeout
         )
 
     # -- requests ---------------------------------------------------------------------------
@@ -615,6 +582,55 @@ class RaftServiceClient(MembershipChanges):
 
     def _change_timeout(self, timeout: float | None) -> float:
         return checked_seconds(timeout, self._default_change_timeout)
+
+
+class ClientAdmin(Admin):
+    """The rare calls of a client: `client.admin`. `RaftServiceClient` describes their errors."""
+
+    def __init__(self, client: RaftServiceClient) -> None:
+        super().__init__(client)
+        self._client = client
+
+    async def transfer_leader(
+        self, node_id: int | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Transfer leadership to the voter `node_id`; return the id of the new leader.
+
+        Args:
+            node_id: by default a healthy voter that has caught up.
+
+        Raises:
+            ConfChangeRejected: the node is not a voter, or no other voter is active.
+            OutcomeUnknown: the node did not become leader in time; see `NodeAdmin.transfer_leader`.
+        """
+        if node_id is not None:
+            check_node_id(node_id)
+
+        async def transfer(node: RemoteNode, remaining: float) -> int:
+            return await node.transfer_leader(node_id or INVALID_ID, timeout=remaining)
+
+        leader_id = await self._client._on_leader(transfer, self._client._change_timeout(timeout))
+        self._client._endpoints.follow(self._client._endpoints.address_of(leader_id))
+        return leader_id
+
+    async def make_snapshot(self, *, timeout: float | None = None) -> int:
+        """Take a snapshot on the node at the client's first address; return its log index."""
+        return await self._client._on_node(
+            lambda node, remaining: node.make_snapshot(timeout=remaining), timeout
+        )
+
+    async def inspect(self, *, timeout: float | None = None) -> NodeReport:
+        """Return the report of the node at the client's first address.
+
+        It has no `last_entries`, because any client may make this call.
+
+        Raises:
+            PeerUnreachable: the node did not answer.
+            MalformedMessage: the response is not a valid report.
+        """
+        return await self._client._on_node(
+            lambda node, remaining: node.inspect(timeout=remaining), timeout
+        )
 
 
 #: The name in raftify for Rust.

@@ -11,13 +11,11 @@ first confirm the leader, because a deposed leader can have an old membership. W
 call sends only one change, and fails if the membership has changed since that index.
 
 `add_peers` and `add_learner` also send one change. By default, `add_learner` then waits until the
-learner has caught up, like `wait_for_member`. Further calls leave a joint configuration, block or
-unblock machines, and raise the feature level of the cluster after an upgrade.
+learner has caught up. The rare changes are in `admin.py`.
 """
 
 from __future__ import annotations
 
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
@@ -25,7 +23,6 @@ from typing import TypeVar, cast
 
 from raftify.concurrency.tasks import Deadline
 from raftify.config import TlsConfig
-from raftify.config.secret import BLOCK_WARNING
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -50,11 +47,9 @@ from raftify.peers import (
     Peer,
     Peers,
     check_index,
-    check_machine_name,
     check_node_id,
     check_peer,
 )
-from raftify.transport.connection.tls import is_from_secret
 from raftify.transport.interface import NodeApi
 from raftify.wire.records import decode_peers, encode_peers
 
@@ -205,7 +200,7 @@ def _check(changes: list[ConfChangeSingle]) -> None:
     if not changes:
         raise ConfigError(
             "the change is empty: give add=, add_learners= or remove=; to leave a joint "
-            "configuration, call leave_joint()"
+            "configuration, call admin.leave_joint()"
         )
     check_ids(single.node_id for single in changes)
 
@@ -415,7 +410,7 @@ class MembershipChanges(ABC):
             )
             try:
                 with EarlierEffect(done), naming_timeout(timeout):
-                    await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
+                    await self._wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
             except DeadlineExceeded as error:
                 late = DeadlineExceeded(
                     f"{done}, but has not caught up: {without_timeout(error)}. Check that the node "
@@ -425,16 +420,7 @@ class MembershipChanges(ABC):
                 raise name_timeout(late, timeout) from error
         return membership
 
-    async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:
-        """Wait until member `node_id` has applied all entries that are committed now.
-
-        Returns the index of the last one. Like the membership changes, this call needs the role of
-        an administrator.
-
-        Raises:
-            ConfChangeRejected: the node is not a member.
-            DeadlineExceeded: not within `timeout` seconds. The node may be down.
-        """
+    async def _wait_for_member(self, node_id: int, *, timeout: float | None) -> int:
         check_node_id(node_id)
         return await self._ask_leader(
             lambda leader, remaining: leader.wait_for_member(node_id, timeout=remaining),
@@ -537,70 +523,3 @@ class MembershipChanges(ABC):
                 if error.reason is not ErrorReason.CHANGE_INTERRUPTED or not deadline.remaining():
                     raise
                 is_repetition = True
-
-    async def block_machines(
-        self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None
-    ) -> Membership:
-        """Forbid machines to join; return the membership with its `blocked_names`.
-
-        With TLS, the members also reject all calls with the certificates of these machines. A
-        member keeps its rights until it is removed. Block it first, so that it cannot join again in
-        between. If the call is cancelled, the change may still take effect.
-
-        In a cluster with a secret the call logs a warning, because a machine that has the secret
-        can choose another name.
-
-        Args:
-            names: see `Peer.machine_name`.
-            unblock: allow the machines again. Do this while all members run: a member that has
-                missed the change does not accept such a machine as its leader.
-            timeout: seconds.
-
-        Raises:
-            ConfChangeRejected: more than 1,024 machines would be blocked. Each snapshot contains
-                their names.
-            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
-        """
-        wanted = cast("list[str]", as_list("a list of machine names", names))
-        for name in wanted:
-            check_machine_name(name)
-        check_bool("unblock", unblock)
-        if not unblock and is_from_secret(self._tls):
-            logging.getLogger("raftify").warning(BLOCK_WARNING)
-        return await self._ask_leader(
-            lambda leader, left: leader.block_machines(wanted, unblock=unblock, timeout=left),
-            timeout=self._change_timeout(timeout),
-            what="the change of the blocked machines",
-        )
-
-    async def raise_feature_level(self, *, timeout: float | None = None) -> Membership:
-        """Use the features of the newest release; return the membership with its `feature_level`.
-
-        Call it once after an upgrade, when all members run the new release. Before the call, each
-        node can return to the previous release with the same data directory. After it, nodes of
-        older releases are rejected, and their stores cannot be opened with them.
-
-        Raises:
-            ConfChangeRejected: a member has an older release than another one, or is not
-                connected to the leader. The message names these members. Nothing was changed.
-            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
-        """
-        return await self._ask_leader(
-            lambda leader, remaining: leader.raise_feature_level(timeout=remaining),
-            timeout=self._change_timeout(timeout),
-            what="raising the feature level",
-        )
-
-    async def leave_joint(self, *, timeout: float | None = None) -> Membership:
-        """Leave a joint configuration with an explicit transition (thesis section 4.3).
-
-        Without a joint configuration the call has no effect.
-
-        Raises:
-            PendingConfChange, NoLeader, OutcomeUnknown: see `MembershipChanges`.
-        """
-        return await self._ask_leader(
-            lambda leader, remaining: leader.leave_joint(timeout=remaining),
-            timeout=self._change_timeout(timeout),
-            what="leaving the joint configuration",
-        )

@@ -306,7 +306,7 @@ class MembershipChanger:
         return await self.change_config(ConfChangeV2(), timeout=timeout)
 
     async def raise_feature_level(self, *, timeout: float) -> Membership:
-        """See `MembershipChanges.raise_feature_level`."""
+        """See `Admin.raise_feature_level`."""
         start, deadline = asyncio.get_running_loop().time(), Deadline(timeout)
 
         def all_respond() -> bool:

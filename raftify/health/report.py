@@ -1,4 +1,4 @@
-"""Collects the `NodeReport` of a node, for `Raft.inspect` and the DebugNode RPC.
+"""Collects the `NodeReport` of a node, for `raft.admin.inspect` and the DebugNode RPC.
 
 The module has three parts:
 

@@ -12,9 +12,7 @@ from raftify.api.monitor import NodeMonitor
 
 def monitor_of(node: object) -> NodeMonitor:
     """Return the monitor of a node, or of its blocking form."""
-    # Unwrap a blocking form first. Reading its attribute would wait for the event loop, and
-    # `serve_http` calls this function on that loop.
-    monitor = getattr(getattr(node, "__wrapped__", node), "monitor", None)
+    monitor = getattr(getattr(node, "__wrapped__", node), "_monitor", None)
     if not isinstance(monitor, NodeMonitor):
         raise TypeError(f"pass a Raft or another node, not {node!r:.60}")
     return monitor

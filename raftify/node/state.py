@@ -597,7 +597,7 @@ class RuntimeConfig:
         heartbeat: send heartbeats when they are due, if this node leads. Without them, the other
             nodes elect another leader.
         elect: campaign when the election timeout has passed, or when the leader is down. A node
-            still campaigns when `Raft.campaign` is called or when leadership is transferred to it.
+            still campaigns after `admin.campaign`, or when leadership is transferred to it.
     """
 
     tick: bool = True

@@ -164,13 +164,13 @@ class NodeApi(Protocol):
         ...
 
     async def raise_feature_level(self, *, timeout: float) -> Membership:
-        """See `MembershipChanges.raise_feature_level`."""
+        """See `Admin.raise_feature_level`."""
         ...
 
     async def block_machines(
         self, names: Sequence[str], *, timeout: float, unblock: bool = False
     ) -> Membership:
-        """See `MembershipChanges.block_machines`."""
+        """See `Admin.block_machines`."""
         ...
 
     async def initialize(self, peers: Peers, *, timeout: float) -> Membership:

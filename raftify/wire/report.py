@@ -179,7 +179,7 @@ class ReportedEntry:
         size: the length of its data, in bytes.
         data_hex: the data of a proposal of at most 4 KiB. It is empty for all other entries,
             because membership changes and internal commands contain store ids.
-        text, decode_error: the result or the exception of the decoder given to `Raft.inspect`.
+        text, decode_error: the result or the exception of the decoder given to `admin.inspect`.
     """
 
     index: int
@@ -241,7 +241,7 @@ class NodeReport(Metrics):
     """The metrics of a node and its internal state, for operators, monitoring and tests.
 
     Any client may read a report, so it contains no store ids. The log entries of the program are
-    only in the result of `Raft.inspect`. None stands for a value that is not known.
+    only in the result of `admin.inspect`. None stands for a value that is not known.
 
     Attributes:
         cluster_fingerprint: differs between clusters with the same `cluster_id`.

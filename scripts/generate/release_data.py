@@ -52,11 +52,11 @@ def last_call_saved(owner: type, method: str, file: Path) -> Iterator[None]:
 
 async def fill_machine(raft: Raft, address: str, call: Path) -> None:
     await raft.session().propose(b"ann")
-    await raft.block_machines(["early"])
-    await raft.make_snapshot()
+    await raft.admin.block_machines(["early"])
+    await raft.admin.make_snapshot()
     await raft.add_learner(2, "127.0.0.1:1", blocking=False)
     await raft.change_config(remove=[2])
-    await raft.block_machines(["late"])
+    await raft.admin.block_machines(["late"])
     await raft.propose(b"bob")
     with last_call_saved(RaftServiceClient, "propose", call):
         async with create_client(address) as client:
@@ -69,7 +69,7 @@ async def save_running_node(address: str, directory: Path) -> None:
     async with CliProcess() as cli:
         await cli.run_json("backup", address, directory / "backup")
     async with create_client(address) as client:
-        (directory / "report.json").write_text(json.dumps((await client.inspect()).as_dict()))
+        (directory / "report.json").write_text(json.dumps((await client.admin.inspect()).as_dict()))
 
 
 async def write_machine(top: Path) -> None:

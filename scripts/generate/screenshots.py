@@ -86,9 +86,9 @@ async def main(directory: Path) -> None:
         for address in addresses:
             await write(client, 6)
             async with create_client(address, config=config) as node:
-                await node.make_snapshot()
+                await node.admin.make_snapshot()
                 if address == addresses[2]:
-                    await node.transfer_leader()
+                    await node.admin.transfer_leader()
         load = asyncio.create_task(write(client, 60))
         stack.callback(load.cancel)
         status = await servers.cli("status", addresses[0], f"--certs={viewer}", "--wait=30")

@@ -44,12 +44,8 @@ _MEMBERSHIP: Final[Table] = {
         "if_index": "if_index",
         "timeout": "timeout",
     },
-    "wait_for_member": {"node_id": "node_id", "timeout": "timeout"},
     "add_peers": {"peers": "peers", "timeout": "timeout"},
     "change_config": _CHANGE,
-    "leave_joint": _TIMED,
-    "raise_feature_level": _TIMED,
-    "block_machines": {"names": "names", "unblock": "flag", "timeout": "timeout"},
 }
 
 RAFT: Final[Table] = {
@@ -99,21 +95,30 @@ RAFT: Final[Table] = {
     "get_id": {},
     "get_leader_id": {},
     "wait_for_leader": _TIMED,
-    "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
     "on_leader_change": {"start": "callback", "stop": "stop"},
-    "step_down": _TIMED,
-    "campaign": _TIMED,
-    "make_snapshot": _TIMED,
-    "purge_log": {"index": "index", "timeout": "timeout"},
     "state_machine": {},
-    "storage": {},
     "read": {"function": "callback", "stale": "flag", "timeout": "timeout"},
     "lifespan": {"app": "anything"},
-    "inspect": {"decoder": "decoder"},
     "metrics": {},
     "watch": {"interval": "interval"},
     "wait": _TIMED,
 }
+_ADMIN: Final[Table] = {
+    "wait_for_member": {"node_id": "node_id", "timeout": "timeout"},
+    "leave_joint": _TIMED,
+    "raise_feature_level": _TIMED,
+    "block_machines": {"names": "names", "unblock": "flag", "timeout": "timeout"},
+    "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
+    "make_snapshot": _TIMED,
+}
+NODE_ADMIN: Final[Table] = {
+    **_ADMIN,
+    "step_down": _TIMED,
+    "campaign": _TIMED,
+    "purge_log": {"index": "index", "timeout": "timeout"},
+    "inspect": {"decoder": "decoder"},
+}
+CLIENT_ADMIN: Final[Table] = {**_ADMIN, "inspect": _TIMED}
 WAIT: Final[Table] = {
     "until": {"condition": "callback", "what": "text"},
     "applied_index_at_least": {"index": "index"},
@@ -137,12 +142,9 @@ CLIENT: Final[Table] = {
     "get_peers": _TIMED,
     "get_cluster_view": _TIMED,
     "set_peers": {"peers": "moved", "timeout": "timeout"},
-    "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
     "initialize": {"members": "first_members", "timeout": "timeout"},
-    "inspect": _TIMED,
     "metrics": _TIMED,
     "read_state": _TIMED,
-    "make_snapshot": _TIMED,
 }
 #: Functions that need no running node.
 FUNCTIONS: Final[Table] = {

@@ -91,7 +91,7 @@ async def _use_node(directory: Path) -> None:
     async with LocalCluster(directory) as cluster:
         member = await cluster.bootstrap()
         raft = member.raft
-        storage = raft.storage()
+        storage = raft._node.storage
         calls: Calls = {
             "propose": lambda: raft.propose(b"e"),
             "read_index": raft.read_index,

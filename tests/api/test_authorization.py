@@ -253,7 +253,7 @@ async def test_a_leader_removes_and_blocks_the_other_of_two_voters(
     cluster: SimulatedCluster,
 ) -> None:
     leader, other = await cluster.leader(), await follower(cluster)
-    await leader.raft.block_machines([other.address])
+    await leader.raft.admin.block_machines([other.address])
     assert (await leader.raft.change_config(remove=[other.id])).member_ids() == {leader.id}
     with pytest.raises(NodeRemoved):
         await other.outcome()
@@ -269,7 +269,7 @@ async def test_an_outgoing_voter_of_a_joint_membership_still_votes(
     other.start()
     assert leader.id in membership(other).conf_state.voters_outgoing
     assert await other.raft.propose(b"x") == b"x:1"
-    assert (await other.raft.leave_joint()).member_ids() == {other.id}
+    assert (await other.raft.admin.leave_joint()).member_ids() == {other.id}
     with pytest.raises(NodeRemoved):
         await leader.outcome()
 
@@ -279,7 +279,7 @@ def test_a_blocked_machine_does_not_return_with_an_empty_directory() -> None:
     async def schedule(cluster: Cluster) -> None:
         a, b, c = add_machines(cluster)
         await start(a, b, c)
-        await a.raft.block_machines([c.address])
+        await a.raft.admin.block_machines([c.address])
         await a.raft.change_config(remove=[c.raft.get_id()])
         with pytest.raises(NodeRemoved):
             await c.outcome()
@@ -288,7 +288,7 @@ def test_a_blocked_machine_does_not_return_with_an_empty_directory() -> None:
         with pytest.raises(JoinRejected, match="is blocked"):
             await c.outcome()
         assert len(membership(a).peers) == 2
-        await a.raft.block_machines([c.address], unblock=True)
+        await a.raft.admin.block_machines([c.address], unblock=True)
         await start(c)
         assert len(voters(c)) == 3
 

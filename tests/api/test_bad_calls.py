@@ -26,7 +26,9 @@ from raftify import (
     export_metrics,
     serve_http,
 )
+from raftify.api.admin import NodeAdmin
 from raftify.api.wait import Wait
+from raftify.client.client import ClientAdmin
 from raftify.config import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
@@ -35,8 +37,10 @@ from raftify.storage.rocksdb import RocksDbStorage
 from tests.api import bad_calls
 from tests.api.bad_calls import (
     CLIENT,
+    CLIENT_ADMIN,
     FUNCTIONS,
     LOG_READER,
+    NODE_ADMIN,
     RAFT,
     WAIT,
     find_accepted_values,
@@ -96,6 +100,8 @@ async def check_table(owner: Any, table: bad_calls.Table) -> list[str]:
     ("kind", "table"),
     [
         (Raft, RAFT),
+        (NodeAdmin, NODE_ADMIN),
+        (ClientAdmin, CLIENT_ADMIN),
         (Wait, WAIT),
         (RaftServiceClient, CLIENT),
         (LogReader, LOG_READER),
@@ -113,6 +119,7 @@ async def test_methods_of_raft(which: int) -> None:
         raft = nodes[which]
         members = raft.get_peers()
         assert "\n".join(await check_table(raft, RAFT)) == ""
+        assert "\n".join(await check_table(raft.admin, NODE_ADMIN)) == ""
         assert "\n".join(await check_table(raft.wait(0.2), WAIT)) == ""
         assert await raft.propose(b"later", timeout=30) == b"later:1"
         await raft.read_index()
@@ -126,6 +133,7 @@ async def test_methods_of_a_client() -> None:
         address = leader.get_peers()[leader.get_id()].address
         async with create_client(address) as client:
             assert "\n".join(await check_table(client, CLIENT)) == ""
+            assert "\n".join(await check_table(client.admin, CLIENT_ADMIN)) == ""
             assert await client.propose(b"later", timeout=30) == b"later:1"
         assert set(leader.state_machine().counts) == {"later"}
 

@@ -92,7 +92,7 @@ async def test_a_follower_that_lags_receives_a_snapshot(tmp_path: Path) -> None:
             await asyncio.gather(
                 *(first_node.raft.propose(f"k{i}".encode()) for i in range(start, start + 100))
             )
-        await first_node.raft.make_snapshot()
+        await first_node.raft.admin.make_snapshot()
         restarted = cluster.restart(late)
         await cluster.wait_until_applied()
         assert restarted.machine.restored >= 1
@@ -105,8 +105,8 @@ async def test_a_restart_begins_with_the_snapshot(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, snapshot_keep_entries=0) as cluster:
         node = await cluster.bootstrap()
         await asyncio.gather(*(node.raft.propose(f"k{i}".encode()) for i in range(100)))
-        index = await node.raft.make_snapshot()
-        assert node.raft.storage().first_index() == index + 1
+        index = await node.raft.admin.make_snapshot()
+        assert node.raft._node.storage.first_index() == index + 1
         await node.raft.propose(b"later")
         await cluster.stop(node)
         again = cluster.restart(node)
@@ -147,7 +147,7 @@ async def test_several_nodes_join_in_one_change(tmp_path: Path) -> None:
         await first_node.raft.propose(b"x")
         await cluster.wait_until_applied()
         assert len(first_node.raft.get_peers()) == 3
-        assert not first_node.raft.inspect().membership.conf_state.voters_outgoing
+        assert not first_node.raft.admin.inspect().membership.conf_state.voters_outgoing
 
 
 async def test_the_leader_leaves(tmp_path: Path) -> None:
@@ -184,9 +184,9 @@ async def test_campaign(tmp_path: Path) -> None:
         first_node = await cluster.grow_to(2)
         await cluster.wait_until_applied()
         for node in cluster.nodes.values():
-            node.raft.runtime_config.elect = False
-        await first_node.raft.step_down()
-        await cluster.nodes[2].raft.campaign()
+            node.raft.admin.runtime_config.elect = False
+        await first_node.raft.admin.step_down()
+        await cluster.nodes[2].raft.admin.campaign()
         state = cluster.nodes[2].raft._node.state
         await state.wait_until(lambda: state.is_leader, timeout=10, what="winning")
 
@@ -326,7 +326,7 @@ async def test_quit_ends_all_pending_calls(tmp_path: Path) -> None:
 @pytest.mark.parametrize("timeout", [float("nan"), float("inf"), 0, -1, "5", True])
 async def test_invalid_timeouts_are_rejected(node: LocalNode, timeout: Any) -> None:
     kind = TypeError if isinstance(timeout, str | bool) else ConfigError
-    for call in (node.raft.read_index, node.raft.wait_for_leader, node.raft.make_snapshot):
+    for call in (node.raft.read_index, node.raft.wait_for_leader, node.raft.admin.make_snapshot):
         with pytest.raises(kind, match="timeout"):
             await call(timeout=timeout)
     with pytest.raises(kind, match="timeout"):
@@ -336,7 +336,12 @@ async def test_invalid_timeouts_are_rejected(node: LocalNode, timeout: Any) -> N
 async def test_calls_fail_immediately_if_the_node_was_not_started(tmp_path: Path) -> None:
     storage = LocalCluster(tmp_path).storage(tmp_path / "log")
     raft = Raft.bootstrap(1, free_address(), storage, Tally(), make_config())
-    for call in (raft.propose(b"x"), raft.read_index(), raft.make_snapshot(), raft.campaign()):
+    for call in (
+        raft.propose(b"x"),
+        raft.read_index(),
+        raft.admin.make_snapshot(),
+        raft.admin.campaign(),
+    ):
         with pytest.raises(NodeStopped, match="is not running: start it"):
             await call
     await raft.quit()

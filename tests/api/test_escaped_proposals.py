@@ -71,7 +71,10 @@ async def test_readers_of_the_log_show_the_data(cluster: SimulatedCluster) -> No
         assert entry.data.endswith(data)
         assert data_for_apply(entry.data) == data
         assert view_entry(entry).content == bytes_content(data)
-        assert node.raft.inspect(decoder=bytes.hex).last_entries[-1].text.strip("'") == data.hex()
+        assert (
+            node.raft.admin.inspect(decoder=bytes.hex).last_entries[-1].text.strip("'")
+            == data.hex()
+        )
 
 
 @simulated(machine=Echo)

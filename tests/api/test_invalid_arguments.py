@@ -117,16 +117,16 @@ async def test_calls_before_run_and_after_quit() -> None:
     with pytest.raises(RaftifyError):
         await raft.propose(b"x", timeout=0.05)
     with pytest.raises(RaftifyError):
-        await raft.make_snapshot(timeout=0.05)
+        await raft.admin.make_snapshot(timeout=0.05)
     await raft.quit()
     await raft.run()
     for call in (
         raft.propose(b"x"),
         raft.read_index(),
-        raft.campaign(),
-        raft.make_snapshot(),
+        raft.admin.campaign(),
+        raft.admin.make_snapshot(),
         raft.leave(),
-        raft.transfer_leader(1),
+        raft.admin.transfer_leader(1),
         raft.join_cluster([]),
         raft.wait_for_leader(),
     ):
@@ -165,7 +165,7 @@ async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
         with pytest.raises(TypeError, match="bytes"):
             await raft.propose(None)  # type: ignore[call-overload]  # likewise
         with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
-            await raft.transfer_leader(9)
+            await raft.admin.transfer_leader(9)
         with pytest.raises(ConfigError, match="address"):
             await raft.change_config(ConfChangeV2(changes=(add,)), {7: "nowhere"})
         with pytest.raises(JoinRejected, match=r"\(node 1\), a member of this cluster"):

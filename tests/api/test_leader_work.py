@@ -51,7 +51,7 @@ async def test_the_callbacks_follow_leadership(tmp_path: Path) -> None:
         tasks = [r.node.raft.on_leader_change(r.start, r.stop) for r in (first, second)]
         term = leader.raft.metrics().term
         await first.wait_for(("start", term))
-        await leader.raft.transfer_leader(other.id)
+        await leader.raft.admin.transfer_leader(other.id)
         await first.wait_for(("stop", term))
         assert first.events == [("start", term), ("cancelled", term), ("stop", term)]
         later = other.raft.metrics().term
@@ -107,10 +107,10 @@ async def test_a_former_leader_cannot_propose_with_its_old_term(tmp_path: Path) 
         assert await leader.raft.propose(b"e1", term=term) == b"e1:1"
         with pytest.raises(NotLeader):
             await other.raft.propose(b"e2", term=term)
-        await leader.raft.transfer_leader(other.id)
+        await leader.raft.admin.transfer_leader(other.id)
         with pytest.raises(NotLeader):
             await leader.raft.propose(b"e3", term=term)
-        await other.raft.transfer_leader(leader.id)
+        await other.raft.admin.transfer_leader(leader.id)
         await leader.raft.wait(10).leader(leader.id)
         with pytest.raises(NotLeader, match=f"for the leader of term {term}"):
             await leader.raft.propose(b"e4", term=term)

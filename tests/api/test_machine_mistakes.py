@@ -103,7 +103,7 @@ async def test_a_snapshot_that_is_not_written_fails_the_first_start(tmp_path: Pa
 async def test_a_restore_that_does_not_run_fails_the_start(tmp_path: Path) -> None:
     async with node(Decorated(), tmp_path) as raft:
         await raft.propose(b"")
-        await raft.make_snapshot()
+        await raft.admin.make_snapshot()
     with pytest.raises(StateMachineError, match="returned a coroutine"):
         async with node(Decorated(), tmp_path) as raft:
             await raft.ready()

@@ -85,17 +85,17 @@ async def test_the_log_is_compacted_up_to_the_snapshot(tmp_path: Path) -> None:
         for number in range(20):
             await node.raft.propose(f"e{number}".encode())
         before = node.raft.metrics().compacted_index
-        assert await node.raft.purge_log(10) == before  # there is no snapshot yet
-        index = await node.raft.make_snapshot()
+        assert await node.raft.admin.purge_log(10) == before  # there is no snapshot yet
+        index = await node.raft.admin.make_snapshot()
         assert (
             node.raft.metrics().compacted_index == before
         )  # the last entries before the snapshot are kept
-        assert await node.raft.purge_log(10) == 10
-        assert await node.raft.purge_log(5) == 10
-        assert await node.raft.purge_log(index + 100) == index
+        assert await node.raft.admin.purge_log(10) == 10
+        assert await node.raft.admin.purge_log(5) == 10
+        assert await node.raft.admin.purge_log(index + 100) == index
         assert node.raft.metrics().compacted_index == index
         with pytest.raises(ConfigError):
-            await node.raft.purge_log(-1)
+            await node.raft.admin.purge_log(-1)
         assert await node.raft.propose(b"e0") == b"e0:2"
 
 
@@ -104,7 +104,7 @@ async def test_disabled_elections(tmp_path: Path) -> None:
         leader, follower = await cluster.leader_and_follower()
         others = [n for n in cluster.nodes.values() if n is not leader]
         for node in others:
-            node.raft.runtime_config.elect = False
+            node.raft.admin.runtime_config.elect = False
         term = leader.raft.metrics().term
         await leader.raft.quit(handover=False)
         await leader.task
@@ -112,7 +112,7 @@ async def test_disabled_elections(tmp_path: Path) -> None:
         with pytest.raises(DeadlineExceeded):
             # Several election timeouts. With elections, there would be a new leader.
             await follower.raft.wait(2.5).until(lambda m: m.term > term, "an election")
-        await follower.raft.campaign()
+        await follower.raft.admin.campaign()
         await follower.raft.wait(10).leader(follower.id)
 
 
@@ -120,7 +120,7 @@ async def test_disabled_heartbeats_cause_an_election(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
-        leader.raft.runtime_config.heartbeat = False
+        leader.raft.admin.runtime_config.heartbeat = False
         await follower.raft.wait(20).until(lambda m: m.term > term, "another election")
 
 
@@ -129,7 +129,7 @@ async def test_disabled_ticks(tmp_path: Path) -> None:
         leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
         for node in cluster.nodes.values():
-            node.raft.runtime_config.tick = False
+            node.raft.admin.runtime_config.tick = False
         with pytest.raises(DeadlineExceeded):
             await follower.raft.wait(2.5).until(lambda m: m.term > term, "an election")
         # Entries are still replicated. A follower outside the quorum can learn of their commit only
@@ -142,9 +142,9 @@ async def test_step_down(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
-        await follower.raft.step_down()
+        await follower.raft.admin.step_down()
         assert leader.raft.is_leader()
-        await leader.raft.step_down()
+        await leader.raft.admin.step_down()
         assert not leader.raft.is_leader()
         metrics = await leader.raft.wait(20).until(
             lambda m: bool(m.leader_id) and m.term > term, "another leader"

@@ -7,6 +7,8 @@ from inspect import Signature, signature
 import pytest
 
 from raftify import Raft, RaftServiceClient
+from raftify.api.admin import NodeAdmin
+from raftify.client.client import ClientAdmin
 from tests.api.bad_calls import public_calls
 
 #: The parameters that only one class has, with the reason.
@@ -26,9 +28,16 @@ def without(method: Signature, names: set[str]) -> Signature:
     return method.replace(parameters=kept)
 
 
-@pytest.mark.parametrize("name", sorted(public_calls(Raft).keys() & dir(RaftServiceClient)))
-def test_a_call_of_both_classes_has_one_signature(name: str) -> None:
-    node, client = (signature(getattr(kind, name)) for kind in (Raft, RaftServiceClient))
+@pytest.mark.parametrize(
+    ("kinds", "name"),
+    [
+        (kinds, name)
+        for kinds in ((Raft, RaftServiceClient), (NodeAdmin, ClientAdmin))
+        for name in sorted(public_calls(kinds[0]).keys() & dir(kinds[1]))
+    ],
+)
+def test_a_call_of_both_classes_has_one_signature(kinds: tuple[type, type], name: str) -> None:
+    node, client = (signature(getattr(kind, name)) for kind in kinds)
     shared = without(node, ONLY_ON_NODE.get(name, set()))
     assert shared == without(client, ONLY_ON_CLIENT.get(name, set()))
 
@@ -36,3 +45,9 @@ def test_a_call_of_both_classes_has_one_signature(name: str) -> None:
 def test_the_other_calls_of_the_client_are_no_renamed_calls_of_a_node() -> None:
     own = {"addresses", "close", "get_cluster_view", "read_state", "set_peers"}
     assert public_calls(RaftServiceClient).keys() - dir(Raft) == own
+
+
+def test_the_admin_of_a_client_lacks_only_the_calls_that_control_the_local_node() -> None:
+    node, client = public_calls(NodeAdmin).keys(), public_calls(ClientAdmin).keys()
+    assert node == client | {"campaign", "step_down", "purge_log"}
+    assert not node & {*dir(Raft), *dir(RaftServiceClient)}

@@ -87,11 +87,11 @@ async def test_snapshots_contain_the_sessions(cluster: SimulatedCluster) -> None
     late.crash()
     session = await leader.raft.propose(WithHeader(OPEN_ENTRY))
     await leader.raft.propose_many([request(session, 0), request(session, 1, 1)])
-    await leader.raft.purge_log(await leader.raft.make_snapshot())
+    await leader.raft.admin.purge_log(await leader.raft.admin.make_snapshot())
     await asyncio.sleep(2)  # until then, the queue for the absent node keeps the entries
     late.start()
     await cluster.converge()
-    await leader.raft.transfer_leader(late.id)
+    await leader.raft.admin.transfer_leader(late.id)
     assert await late.raft.propose(request(session, 1)) == b"a:2"
     with pytest.raises(OutcomeUnknown, match="no longer stored"):
         await late.raft.propose(request(session, 0))
@@ -202,7 +202,7 @@ class Imitator(Tally):
 @simulated(1, machine=Imitator)
 async def test_a_snapshot_can_begin_with_any_bytes(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     await node.stop()
     node.start()
     assert tally(await cluster.leader()).restored == 1
@@ -213,7 +213,7 @@ async def test_a_persistent_state_machine_gets_no_duplicate(cluster: SimulatedCl
     node = await cluster.leader()
     session = await node.raft.propose(WithHeader(OPEN_ENTRY))
     await node.raft.propose(request(session, 0))
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     await node.raft.propose(request(session, 1))
     stored = node.machine.entry_index
     await node.stop()

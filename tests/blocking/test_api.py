@@ -185,6 +185,8 @@ def test_the_framework_returns_blocking_objects() -> None:
         assert blocking.Raft.request_id(free_address(), address).reserved_id == 2
         with blocking.create_client(address) as client:
             assert client.propose(b"4") == client.session().propose(b"4") == b"0.25"
+            assert client.admin.make_snapshot() == raft.admin.make_snapshot()
+            assert client.admin.inspect().node_id == raft.admin.inspect().node_id == 1
     assert raft.metrics().has_ended
 
 
@@ -230,7 +232,7 @@ def test_leader_work_makes_calls_and_is_cancelled(raft: blocking.Raft[Inverse]) 
             record("end")
 
     task = raft.on_leader_change(start, lambda _: record("stop"))
-    for end in (raft.step_down, task.close):
+    for end in (raft.admin.step_down, task.close):
         assert events.get() == ("start", 10)
         end()
         assert [events.get(), events.get()] == [("end", 10), ("stop", 10)]
@@ -310,5 +312,5 @@ def test_typed_entries_and_queries_return_values(options: dict[str, Any]) -> Non
         assert assert_type(client.query(GetTotal()), Total) == Total(5)
         assert client.propose(Reset()) is None
         assert raft.query(GetTotal()) == Total(0)
-        last = raft.inspect(decoder=Add | Reset).last_entries[-1]
+        last = raft.admin.inspect(decoder=Add | Reset).last_entries[-1]
         assert last.text == str(Reset())

@@ -68,7 +68,7 @@ def raft(tmp_path_factory: pytest.TempPathFactory) -> Iterator[blocking.Raft[Pla
 
 @pytest.fixture
 def module(raft: blocking.Raft[PlainTally], tmp_path: Path) -> str:
-    address = str(raft.inspect().address)
+    address = str(raft.admin.inspect().address)
     return f"ADDRESS, NAME = {address!r}, {tmp_path.name!r}{MODULE}"
 
 

@@ -110,13 +110,13 @@ async def test_members_check_the_certificate_before_they_forward(tmp_path: Path)
             with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
                 await client.change_config(add_learners=[leader.id])
             with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
-                await client.transfer_leader(node.id)
+                await client.admin.transfer_leader(node.id)
         assert len((await cluster.leader()).raft.metrics().membership.conf_state.voters) == 3
         operator = Config(tls=authority.tls("operator", "operator"))
         async with client_of(node.address, operator) as admin:
             changed = await admin.add_learner(9, free_address(), blocking=False)
             assert changed.conf_state.learners == (9,)
-            assert await admin.transfer_leader(node.id) == node.id
+            assert await admin.admin.transfer_leader(node.id) == node.id
 
 
 async def test_an_existing_client_replaces_a_frozen_leader(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from operator import attrgetter
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -49,7 +50,7 @@ async def test_a_client_writes_to_one_of_two_clusters(a: SimulatedCluster[Tally]
         await client.propose(b"0")
         a.network.reconnect("client", b.nodes[1].name)
         for i in range(1, 4):
-            await (await a.leader()).raft.step_down()
+            await (await a.leader()).raft.admin.step_down()
             await client.propose(b"%d" % i)
         for node in a.running():
             node.crash()
@@ -65,12 +66,12 @@ async def test_a_client_writes_to_one_of_two_clusters(a: SimulatedCluster[Tally]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", ["metrics", "read_state", "make_snapshot"])
+@pytest.mark.parametrize("first", ["metrics", "read_state", "admin.make_snapshot"])
 @simulated()
 async def test_any_first_call_selects_the_cluster(a: SimulatedCluster[Tally], first: str) -> None:
     b = await second_cluster(a)
     async with a.client(a.nodes[1].address, b.nodes[1].address) as client:
-        await getattr(client, first)()
+        await attrgetter(first)(client)()
         for node in a.running():
             node.crash()
         with pytest.raises(NoLeader):

@@ -349,9 +349,9 @@ async def test_a_rejected_call_is_retried(*, rejection: RaftifyError, known: boo
 MUTATIONS: dict[str, Callable[[RaftServiceClient], object]] = {
     "propose": lambda client: client.propose(b"x"),
     "change_config": lambda client: client.change_config(remove=[3]),
-    "leave_joint": lambda client: client.leave_joint(),
+    "leave_joint": lambda client: client.admin.leave_joint(),
     "set_peers": lambda client: client.set_peers({2: "10.0.0.2:1"}),
-    "transfer_leader": lambda client: client.transfer_leader(2),
+    "transfer_leader": lambda client: client.admin.transfer_leader(2),
 }
 
 

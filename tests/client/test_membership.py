@@ -115,7 +115,7 @@ async def test_a_timeout_names_the_missing_node() -> None:
         with pytest.raises(
             DeadlineExceeded, match=r"request to wait for node 2: no response within 1 s"
         ):
-            await client.wait_for_member(2, timeout=1.0)
+            await client.admin.wait_for_member(2, timeout=1.0)
 
 
 @virtual_time
@@ -191,7 +191,7 @@ async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
             with pytest.raises(JoinRejected, match="never used again"):
                 await client.add_learner(2, addresses[2])
             with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
-                await client.wait_for_member(9)
+                await client.admin.wait_for_member(9)
             again = await client.change_membership({1, 3, 4})
             assert without_store_ids(again) == without_store_ids(membership)
             assert await client.propose(b"a") == b"a:2"

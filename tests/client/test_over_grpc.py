@@ -49,7 +49,7 @@ async def test_all_other_calls() -> None:
         assert await client.change_config(add={4: "127.0.0.1:4"}) == cluster.membership
         assert cluster.changes[0].changes == (ConfChangeSingle(ConfChangeType.ADD_NODE, 4),)
         assert decode_peers(cluster.changes[0].context) == (Peer(4, "127.0.0.1:4"),)
-        assert await client.leave_joint() == cluster.membership
+        assert await client.admin.leave_joint() == cluster.membership
         ticket = await client.request_id("127.0.0.1:9")
         assert (ticket.reserved_id, ticket.cluster_id, ticket.leader_addr) == (
             9,
@@ -62,8 +62,8 @@ async def test_all_other_calls() -> None:
         view = await client.get_cluster_view()
         assert await client.get_peers() == view.membership.peers != {}
         assert (view.node_id, view.leader_id, view.cluster_id) == (1, 1, cluster.cluster_id)
-        assert (await client.inspect()).node_id == 2
-        assert await client.make_snapshot() == 77
+        assert (await client.admin.inspect()).node_id == 2
+        assert await client.admin.make_snapshot() == 77
         assert cluster.calls("make_snapshot") == [0, 1, 0]
         cluster.nodes[2].applied.append(b"state of 2")
         assert await client.read_state() == b"state of 2"

@@ -63,7 +63,7 @@ async def test_no_write_is_lost_or_repeated_during_leader_transfers(tmp_path: Pa
             writers = Writers(client, 32)
             for _transfer in range(3):
                 await writers.wait_for(200)
-                await client.transfer_leader(await node.raft.wait_for_leader() % 3 + 1)
+                await client.admin.transfer_leader(await node.raft.wait_for_leader() % 3 + 1)
             await writers.wait_for(200)
             await writers.stop()
         await node.raft.read_index()

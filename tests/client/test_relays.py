@@ -45,8 +45,8 @@ async def test_a_client_that_reaches_only_a_follower(cluster: SimulatedCluster[T
         changed = await client.change_config(add_learners=[other.id])
         assert changed.conf_state.learners == (other.id,)
         await client.change_config(add=[other.id])
-        assert await client.wait_for_member(other.id) >= 3
-        assert await client.transfer_leader(other.id) == other.id
+        assert await client.admin.wait_for_member(other.id) >= 3
+        assert await client.admin.transfer_leader(other.id) == other.id
         assert await client.propose(b"four") == b"four:1"
         assert tally(await cluster.leader()).order[-1] == "four"
 

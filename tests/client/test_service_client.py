@@ -251,7 +251,7 @@ async def test_other_calls_to_the_leader() -> None:
         ticket = await client.request_id("10.0.0.9:60061", identity="machine-9")
         assert (ticket.reserved_id, ticket.raft_addr) == (9, "10.0.0.9:60061")
         assert (ticket.leader_addr, cluster.identities) == (address_of(1), ["machine-9"])
-        assert await client.leave_joint() == cluster.membership
+        assert await client.admin.leave_joint() == cluster.membership
         await client.set_peers({2: "10.0.1.2:60061"})
         await client.set_peers([Peer(3, "10.0.1.3:60061")])
         assert cluster.moved == [Peer(3, "10.0.1.3:60061")]
@@ -263,7 +263,7 @@ async def test_other_calls_to_the_leader() -> None:
 async def test_the_next_call_after_a_transfer_uses_the_new_leader() -> None:
     cluster = FakeCluster()
     async with cluster.client() as client:
-        assert await client.transfer_leader(3) == 3
+        assert await client.admin.transfer_leader(3) == 3
         await client.propose(b"x")
     assert cluster.calls("propose") == [0, 0, 1]
 
@@ -272,7 +272,7 @@ async def test_the_next_call_after_a_transfer_uses_the_new_leader() -> None:
 async def test_the_same_after_a_transfer_without_a_target() -> None:
     cluster = FakeCluster()
     async with cluster.client() as client:
-        assert await client.transfer_leader() == 2
+        assert await client.admin.transfer_leader() == 2
         await client.propose(b"x")
     assert cluster.calls("propose") == [0, 1, 0]
 
@@ -282,8 +282,8 @@ async def test_calls_to_one_node_are_not_sent_to_the_leader() -> None:
     cluster = FakeCluster()
     cluster.membership = replace(cluster.membership, cluster_uid="one")
     async with cluster.client(2, 3) as client:
-        assert (await client.inspect()).node_id == 2
-        assert await client.make_snapshot() == 77
+        assert (await client.admin.inspect()).node_id == 2
+        assert await client.admin.make_snapshot() == 77
     assert cluster.nodes[2].calls == ["get_peers", "inspect", "make_snapshot"]
     assert cluster.nodes[1].calls == cluster.nodes[3].calls == []
 
@@ -294,10 +294,10 @@ async def test_calls_to_one_node_are_not_retried() -> None:
     cluster.nodes[2].up = False
     async with cluster.client(2) as client:
         with pytest.raises(PeerUnreachable):
-            await client.inspect()
+            await client.admin.inspect()
         cluster.nodes[2].up, cluster.nodes[2].silent = True, True
         with pytest.raises(DeadlineExceeded):
-            await client.make_snapshot(timeout=0.5)
+            await client.admin.make_snapshot(timeout=0.5)
     assert cluster.nodes[2].calls == ["get_peers", "inspect", "get_peers", "make_snapshot"]
 
 

@@ -102,8 +102,8 @@ async def test_a_client_has_the_timeouts_of_its_config() -> None:
     config = Config(proposal_timeout=0.02, conf_change_request_timeout=0.03)
     async with create_client(free_address(), config=config) as client:
         assert "0.02" in await seconds_in_error(client.propose(b"a"))
-        assert "0.03" in await seconds_in_error(client.leave_joint())
-        assert "0.03" in await seconds_in_error(client.transfer_leader())
+        assert "0.03" in await seconds_in_error(client.admin.leave_joint())
+        assert "0.03" in await seconds_in_error(client.admin.transfer_leader())
 
 
 @pytest.mark.parametrize("kind", [RejectEntry, PermissionDenied, ProposalDropped, OutcomeUnknown])

@@ -184,7 +184,7 @@ async def test_a_forced_leave_is_accepted(cluster: SimulatedCluster) -> None:
 @simulated()
 async def test_a_new_leader_considers_all_voters_active(cluster: SimulatedCluster) -> None:
     leader, (successor, other) = await others(cluster)
-    await leader.raft.transfer_leader(successor.id)
+    await leader.raft.admin.transfer_leader(successor.id)
     left = await successor.raft.change_config(remove=[other.id])
     assert set(left.conf_state.voters) == {leader.id, successor.id}
 
@@ -195,7 +195,7 @@ async def test_a_new_leader_detects_inactive_voters_after_an_election_timeout(
 ) -> None:
     leader, (successor, inactive) = await others(cluster)
     inactive.crash()
-    await leader.raft.transfer_leader(successor.id)
+    await leader.raft.admin.transfer_leader(successor.id)
     await asyncio.sleep(INACTIVE_AFTER)
     with pytest.raises(ConfChangeRejected, match=rf"node {inactive.id}\) was inactive"):
         await successor.raft.change_config(remove=[leader.id])
@@ -217,7 +217,7 @@ async def test_the_check_applies_to_explicit_joint_configurations(
     entered = await leader.raft.change_config(remove=ids, transition=ConfChangeTransition.EXPLICIT)
     assert set(entered.conf_state.voters_outgoing) == {1, 2, 3, 4, 5}
     # Leaving it removes only inactive voters.
-    left = await leader.raft.leave_joint()
+    left = await leader.raft.admin.leave_joint()
     assert set(left.conf_state.voters) == {leader.id, second.id, third.id}
 
 
@@ -306,7 +306,7 @@ def test_no_error_after_the_first_step_is_a_rejection(cause: str) -> None:
         await asyncio.sleep(1)  # virtual time, in which the first step ends
         if cause == "the learner is removed":
             await leader.raft.change_config(remove=[9])
-            await leader.raft.transfer_leader(rest[0].id)
+            await leader.raft.admin.transfer_leader(rest[0].id)
         else:
             for node in rest:
                 node.crash()

@@ -57,7 +57,7 @@ async def test_a_new_node_of_another_cluster_receives_no_log_and_does_not_vote(
     await down.stop()
     third = next(node for node in a.running() if not node.raft.is_leader())
     # A new leader that has never contacted the stopped node does not know its store id.
-    await (await a.leader()).raft.transfer_leader(third.id)
+    await (await a.leader()).raft.admin.transfer_leader(third.id)
     leader = await a.leader()
     other = next(node for node in a.running() if node is not leader)
     for i in range(5):
@@ -248,7 +248,7 @@ async def test_a_node_of_another_cluster_over_grpc(tmp_path: Path) -> None:
         assert await leader.raft.propose(b"ours") == b"ours:1"
         cluster.start(1, theirs[1].address, tmp_path / "theirs-1", initial_peers=theirs)
         foreign = cluster.start(2, address, tmp_path / "theirs-2", initial_peers=theirs)
-        await until(lambda: leader.address in foreign.raft.inspect().waiting_for, 20)
+        await until(lambda: leader.address in foreign.raft.admin.inspect().waiting_for, 20)
         assert await leader.raft.propose(b"more") == b"more:1"
         assert foreign.machine.order == []
         assert not any(node.task.done() for node in (*nodes, foreign))

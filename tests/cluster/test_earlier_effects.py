@@ -78,7 +78,7 @@ async def test_a_transfer_whose_target_is_elected_after_the_error(
     await asyncio.sleep(1)  # virtual time, in which the leader learns that the target has its log
     target.pause()
     with pytest.raises(OutcomeUnknown, match="did not become leader"):
-        await leader.raft.transfer_leader(target.id)
+        await leader.raft.admin.transfer_leader(target.id)
     target.resume()
     await cluster.until(lambda: target.leads, 5)
 

@@ -227,7 +227,7 @@ async def test_a_restarted_node_accepts_a_leader_that_joined_while_it_was_down(
     restarted = await follower(cluster)
     await restarted.stop()
     joiner = await cluster.join(await cluster.leader())
-    await joiner.raft.transfer_leader(joiner.id)
+    await joiner.raft.admin.transfer_leader(joiner.id)
     for i in range(30):
         await joiner.raft.propose(f"k{i}".encode())
     restarted.start()

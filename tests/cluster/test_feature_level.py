@@ -65,13 +65,13 @@ async def test_the_level_is_raised_when_all_members_are_connected(
     absent.crash()
     leader = await cluster.leader()
     with pytest.raises(ConfChangeRejected, match=rf"node {absent.id}\) is not connected"):
-        await leader.raft.raise_feature_level()
+        await leader.raft.admin.raise_feature_level()
     assert membership(leader).feature_level == MAX_FEATURE_LEVEL
     absent.start()
     await absent.raft.ready()
-    changed = await absent.raft.raise_feature_level()
+    changed = await absent.raft.admin.raise_feature_level()
     assert changed.feature_level == NEXT_LEVEL
-    again = await leader.raft.raise_feature_level()
+    again = await leader.raft.admin.raise_feature_level()
     assert again.index == changed.index
     for node in cluster.running():
         await node.raft.wait(10).applied_index_at_least(changed.index)
@@ -85,8 +85,8 @@ async def test_the_level_survives_restarts_and_reaches_new_members(
 ) -> None:
     await rolling_upgrade(cluster, monkeypatch)
     leader = await cluster.leader()
-    await leader.raft.raise_feature_level()
-    await leader.raft.make_snapshot()
+    await leader.raft.admin.raise_feature_level()
+    await leader.raft.admin.make_snapshot()
     for node in cluster.running():
         node.crash()
         node.start()
@@ -109,9 +109,9 @@ async def test_nodes_of_an_older_release_are_rejected_after_the_step(
     with monkeypatch.context() as patch:
         patch.setattr(service, "check_handshake", lambda h: check(old if h == current else h))
         with pytest.raises(ConfChangeRejected, match=rf"node {other.id}\) .* only level 1"):
-            await leader.raft.raise_feature_level()
+            await leader.raft.admin.raise_feature_level()
     service.check_handshake(current)
-    await leader.raft.raise_feature_level()
+    await leader.raft.admin.raise_feature_level()
     service.check_handshake(current)
     with pytest.raises(PeerRejected, match=r"levels 1 to 1, .* 2 to 2: install raftify 9\.0"):
         service.check_handshake(old)

@@ -125,7 +125,7 @@ async def test_a_snapshot_of_the_leader_overtakes_the_first_one(cluster: Cluster
     cluster.network.isolate(slow.name)
     await asyncio.sleep(3)
     await leader.raft.propose(b"a")
-    index = await leader.raft.make_snapshot()
+    index = await leader.raft.admin.make_snapshot()
     cluster.heal()
     await cluster.until(lambda: slow.view.disk.snapshot_index == index)
     machines[2].is_allowed = True

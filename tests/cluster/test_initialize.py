@@ -30,7 +30,7 @@ async def test_one_call_creates_the_cluster(tmp_path: Path) -> None:
         membership = await nodes[1].raft.initialize(members)
         assert membership.conf_state.voters == (1, 2, 3)
         # The membership has been persisted.
-        assert without_store_ids(nodes[1].raft.storage().membership()) == without_store_ids(
+        assert without_store_ids(nodes[1].raft._node.storage.membership()) == without_store_ids(
             membership
         )
         await cluster.leader()
@@ -137,4 +137,4 @@ async def test_invalid_members_are_rejected(
         (node,), _ = start_waiting(cluster, 1)
         with pytest.raises(kind, match=message):
             await node.raft.initialize(members)  # type: ignore[arg-type]
-        assert node.raft.storage().last_index() == 0
+        assert node.raft._node.storage.last_index() == 0

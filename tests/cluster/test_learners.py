@@ -237,7 +237,7 @@ async def test_an_old_disk_that_leads_removes_its_replacement(
     # No leader removes the learner before the transfer.
     with patch.object(JoiningMembers, "_has_contact", return_value=False):
         await start(machine)
-        await leader.raft.transfer_leader(machine.id)
+        await leader.raft.admin.transfer_leader(machine.id)
         assert membership(machine).conf_state.learners
     await check_old_id_stays(machine)
 
@@ -258,7 +258,7 @@ async def test_an_outdated_member_answers_a_newer_id_at_the_address_of_a_learner
     machine.wipe()
     machine.unstall()
     await start(machine)
-    await leader.raft.transfer_leader(machine.id)
+    await leader.raft.admin.transfer_leader(machine.id)
     await start(outdated)
     assert machine.leads
     assert machine.id in membership(outdated).conf_state.voters

@@ -26,7 +26,7 @@ async def lose_majority(cluster: LocalCluster) -> LocalNode:
     await cluster.static(3)
     leader = await cluster.leader()
     await leader.raft.propose(b"before")
-    await leader.raft.make_snapshot()
+    await leader.raft.admin.make_snapshot()
     await leader.raft.add_learner(4, free_address(), blocking=False)
     await leader.raft.propose(b"after")
     await cluster.wait_until_applied()

@@ -54,7 +54,7 @@ async def test_add_learner_without_a_running_node(node: LocalNode) -> None:
     membership = await node.raft.add_learner(3, free_address(), blocking=False)
     assert membership.conf_state.learners == (2, 3)
     with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
-        await node.raft.wait_for_member(9)
+        await node.raft.admin.wait_for_member(9)
     with pytest.raises(ConfigError, match="address"):
         await node.raft.add_learner(4, "nowhere")
 

@@ -493,8 +493,8 @@ async def test_the_term_after_a_recovery_is_higher_than_all_earlier_ones(
     a.crash()
     for _ in range(5):
         leader = await cluster.leader()
-        await leader.raft.step_down()
-        await leader.raft.campaign()
+        await leader.raft.admin.step_down()
+        await leader.raft.admin.campaign()
     latest = (await cluster.leader()).runtime.state.term
     assert latest > a.runtime.state.term + 3
     b.crash()

@@ -27,7 +27,7 @@ async def test_a_ticket_can_pass_through_json(tmp_path: Path, with_peers: bool) 
         first = await cluster.bootstrap()
         await first.raft.propose(b"a")
         text = (await Raft.request_id(free_address(), first.address)).to_json()
-        identity = first.raft.storage().identity()
+        identity = first.raft._node.storage.identity()
         assert identity is not None
         assert identity.store_id not in text
         ticket = ClusterJoinTicket.from_json(text)
@@ -59,7 +59,7 @@ async def test_a_node_can_start_before_a_member_adds_it(cluster: SimulatedCluste
         await second.raft.propose(b"a")
     await leader.raft.add_learner(2, second.address)
     assert await second.raft.propose(b"a") == b"a:2"
-    await cluster.until(lambda: not second.raft.inspect().waiting_for)
+    await cluster.until(lambda: not second.raft.admin.inspect().waiting_for)
 
 
 @simulated(0, logger=LOGGER)

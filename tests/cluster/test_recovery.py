@@ -34,7 +34,7 @@ async def create_and_lose_cluster(tmp_path: Path) -> tuple[Path, bytes, Path]:
         for number in range(20):
             await leader.raft.propose(b"entry %d" % number)
         state = leader.machine.encode()
-        snapshot = await leader.raft.make_snapshot()
+        snapshot = await leader.raft.admin.make_snapshot()
         assert snapshot is not None
         await leader.raft.propose(b"after the snapshot")
         (file,) = (leader.log_dir / "snapshots").glob("*.snapshot")

@@ -86,7 +86,7 @@ async def until(condition: Callable[[], object]) -> None:
 async def test_a_restore_with_the_other_backend(machines: Machines, old: str, new: str) -> None:
     first, second, _ = await machines.start_all("old", backend=old)
     await second.propose(INCREMENT)
-    await second.make_snapshot()
+    await second.admin.make_snapshot()
     await first.propose(INCREMENT)
     saved = await machines.run("backup", machines.addresses[1], machines.file)
     await first.propose(INCREMENT)
@@ -109,7 +109,7 @@ async def test_requests_that_are_repeated_after_a_restore(machines: Machines) ->
     (old,) = await machines.start_all("old")
     session = await old.propose(WithHeader(OPEN_ENTRY))
     await old.propose(request(session, 0))
-    await old.make_snapshot()
+    await old.admin.make_snapshot()
     await old.propose(request(session, 1))
     await machines.run("backup", machines.addresses[0], machines.file)
     await old.propose(request(session, 2))
@@ -186,7 +186,7 @@ async def test_snapshots_during_a_backup(
     remote = GrpcRemoteNode(machines.addresses[0], Config())
     machines.stack.push_async_callback(remote.close)
     await node.propose(INCREMENT)
-    await node.make_snapshot()
+    await node.admin.make_snapshot()
     await node.propose_many([INCREMENT] * 49)
     data = bytearray()
 
@@ -194,7 +194,7 @@ async def test_snapshots_during_a_backup(
         data.extend(chunk.data)
         if len(data) < 2000:
             await node.propose(INCREMENT)
-            await node.make_snapshot()
+            await node.admin.make_snapshot()
 
     await remote.backup(write, timeout=30)
     machines.file.write_bytes(data)

@@ -140,7 +140,7 @@ async def test_leave_joint_waits_for_a_quorum_of_the_remaining_voters(
     )
     index = entered.index + 1
     delay_responses(cluster, [*remaining, fourth, fifth], leader)
-    leaving = asyncio.create_task(leader.raft.leave_joint(timeout=8))
+    leaving = asyncio.create_task(leader.raft.admin.leave_joint(timeout=8))
     await wait_for_entry([leader, *remaining, fourth, fifth], cluster, index)
     for node in (*remaining, fourth, fifth):
         cluster.network.cut(leader.name, node.name)
@@ -149,7 +149,7 @@ async def test_leave_joint_waits_for_a_quorum_of_the_remaining_voters(
     with pytest.raises(OutcomeUnknown):
         await leaving
     cluster.network.heal()
-    await (await cluster.leader()).raft.leave_joint(timeout=30)
+    await (await cluster.leader()).raft.admin.leave_joint(timeout=30)
 
 
 @simulated(3)
@@ -277,7 +277,7 @@ async def test_a_leader_that_cannot_leave_a_joint_configuration_remains_leader(
     with pytest.raises(ConfChangeRejected, match="joint"):
         await leader.raft.leave()
     assert leader.raft.is_leader()
-    await leader.raft.leave_joint()
+    await leader.raft.admin.leave_joint()
 
 
 @simulated(5)
@@ -297,7 +297,7 @@ async def test_leave_joint_transfers_leadership_if_it_removes_the_leader(
     )
     assert leader.raft.is_leader()
     leader_transfer.transfer_unless_recent = transfer  # type: ignore[method-assign]
-    left = await leader.raft.leave_joint()
+    left = await leader.raft.admin.leave_joint()
     assert leader.id not in left.conf_state.voters
     assert (await cluster.leader()).id in left.conf_state.voters
 

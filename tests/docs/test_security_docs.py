@@ -110,7 +110,7 @@ async def test_revocation_of_either_end_stops_an_open_stream(revoked: str) -> No
         with pytest.raises(RaftifyError, match="revoked"):
             await propose_forever(client)
         with pytest.raises(CertificateRejected, match="revoked"):
-            await client.inspect()
+            await client.admin.inspect()
 
 
 @pytest.mark.real

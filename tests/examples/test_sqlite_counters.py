@@ -52,7 +52,7 @@ async def test_each_entry_is_applied_once_after_restarts(tmp_path: Path) -> None
             results = await raft.propose_many([Increment("a")] * 5)
             assert results[-1] == 5 * start
             if start == 2:
-                await raft.make_snapshot()
+                await raft.admin.make_snapshot()
 
 
 @pytest.mark.real
@@ -67,7 +67,7 @@ async def test_a_lost_database_is_restored(tmp_path: Path) -> None:
             await raft.ready(timeout=30)
             assert await raft.read(SqliteCounters.counters) == ({"a": 7} if start else {})
             await raft.propose_many([Increment("a")] * 4)
-            await raft.make_snapshot()
+            await raft.admin.make_snapshot()
             await raft.propose_many([Increment("a")] * 3)
         shutil.rmtree(path.parent)
 

@@ -311,7 +311,7 @@ async def test_a_slow_leader_that_is_elected_again_tries_a_transfer_again(
     """It can win each election, for example because of its priority. A transfer ignores that."""
     old = cluster.nodes[1]
     for node_id in 2, 3:
-        cluster.nodes[node_id].raft.runtime_config.elect = False
+        cluster.nodes[node_id].raft.admin.runtime_config.elect = False
     async with writing(cluster, 0.5):
         with monkeypatch.context() as patch:
             patch.setattr(RawNode, "transfer_leader", lambda *_: None)
@@ -331,7 +331,7 @@ async def test_successful_transfers_do_not_count_as_failed(
             await cluster.until(lambda: leader_id(cluster) > 1, 20)
             old.disk_latency = 0.001
             await asyncio.sleep(4)
-            await (await cluster.leader()).raft.transfer_leader(old.id)
+            await (await cluster.leader()).raft.admin.transfer_leader(old.id)
             await asyncio.sleep(12)
     assert "stepping down" not in caplog.text
 
@@ -536,12 +536,12 @@ async def test_a_leader_that_is_stuck_in_a_snapshot_is_replaced(
         return machine.encode()
 
     async with writing(cluster, 0.5) as load:
-        await old.raft.make_snapshot()  # it is short, so the leader takes the next one itself
+        await old.raft.admin.make_snapshot()  # it is short, so the leader takes the next one itself
         await cluster.until(lambda: leader_id(cluster) > 0)
-        await old.raft.transfer_leader(old.id)
+        await old.raft.admin.transfer_leader(old.id)
         await asyncio.sleep(1)
         monkeypatch.setattr(Tally, "snapshot", snapshot)
-        taking = asyncio.create_task(old.raft.make_snapshot(timeout=30))
+        taking = asyncio.create_task(old.raft.admin.make_snapshot(timeout=30))
         await asyncio.sleep(9)
         assert leader_id(cluster) == old.id
         await asyncio.sleep(7)
@@ -631,14 +631,14 @@ async def test_a_voter_with_a_negative_priority_leads_only_if_no_other_can(
         Config(raft_config=replace(FEW_HEARTBEATS, priority=1 << 63))
     async with writing(cluster, 0.5):
         async with cluster.client(small.address) as client:
-            assert (await client.inspect()).health.priority == -1
-        assert await first.raft.transfer_leader() == third.id
-        await third.raft.transfer_leader(small.id)
+            assert (await client.admin.inspect()).health.priority == -1
+        assert await first.raft.admin.transfer_leader() == third.id
+        await third.raft.admin.transfer_leader(small.id)
         await cluster.until(lambda: leader_id(cluster) in (first.id, third.id), 3)
         third.crash()
         first.disk_latency = 0.2
         await cluster.leader()
-        await small.raft.transfer_leader(small.id)
+        await small.raft.admin.transfer_leader(small.id)
         await asyncio.sleep(12)
         assert leader_id(cluster) == small.id
         third.start()
@@ -652,7 +652,7 @@ async def test_a_transfer_ends_when_its_target_stops(cluster: SimulatedCluster) 
     target = next(node for node in cluster.running() if node is not leader)
     await cluster.wait_applied()
     await asyncio.sleep(0.5)  # the leader learns that the target is connected
-    start, transfer = cluster.now, asyncio.create_task(leader.raft.transfer_leader(target.id))
+    start, transfer = cluster.now, asyncio.create_task(leader.raft.admin.transfer_leader(target.id))
     target.crash(power_lost=False)
     with pytest.raises(OutcomeUnknown, match="before its connection failed"):
         await transfer

@@ -28,7 +28,7 @@ async def test_debug_output_has_no_data_and_no_store_ids(cluster: SimulatedClust
     remote = json.dumps((await leader.runtime.api.inspect(timeout=1)).as_dict())
     assert len(remote) < 3000
     assert b"secret".hex() not in remote
-    both = remote + json.dumps(asdict(replace(leader.raft.inspect(), peers={})), default=str)
+    both = remote + json.dumps(asdict(replace(leader.raft.admin.inspect(), peers={})), default=str)
     assert "secret" not in both
     for text in (node.runtime.state.identity.store_id for node in (leader, joined)):
         assert text not in both
@@ -53,7 +53,7 @@ async def test_no_call_of_the_state_machine_runs_on_the_event_loop(tmp_path: Pat
     async with LocalCluster(tmp_path, Watched) as cluster:
         node = await cluster.bootstrap()
         async with create_client(node.address) as client:
-            await client.inspect()
+            await client.admin.inspect()
             await client.read_state()
         assert threads
         assert threading.current_thread() not in threads

@@ -90,7 +90,7 @@ async def test_all_wait_conditions(tmp_path: Path) -> None:
         assert log.last_index >= 8
         snapshot = asyncio.create_task(follower.raft.wait(10).snapshot(8))
         compacted = asyncio.create_task(follower.raft.wait(10).compacted_index_at_least(8))
-        await follower.raft.make_snapshot()
+        await follower.raft.admin.make_snapshot()
         assert (await snapshot).snapshot >= 8
         assert (await compacted).compacted_index >= 8
         assert (await follower.raft.wait(10).leader()).leader_id == leader.id

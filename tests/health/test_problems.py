@@ -101,7 +101,7 @@ async def test_a_new_leader_does_not_report_members_with_which_it_had_no_contact
     """Followers do not exchange messages while there is a leader."""
     await asyncio.sleep(15)  # three times the silence that is reported
     leader = await cluster.leader()
-    await leader.raft.transfer_leader()
+    await leader.raft.admin.transfer_leader()
     await asyncio.sleep(10)
     assert not warnings(caplog, "")
 
@@ -276,7 +276,7 @@ async def test_problems_with_one_name_are_all_reported(cluster: SimulatedCluster
         Problem.of_program("cache", "full"),
     ]
     await raft.wait(5).until(lambda metrics: bool(metrics.problems))
-    report = decode_report(json.dumps(raft.inspect().as_dict()))
+    report = decode_report(json.dumps(raft.admin.inspect().as_dict()))
     assert [(p.text, p.is_warning) for p in report.problems] == [
         ("full; slow", False),
         ("old", True),
@@ -322,7 +322,7 @@ async def test_an_invalid_attribute_is_a_problem_until_it_is_corrected(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(raft.state_machine()), attribute, value)
         await raft.wait(5).until(lambda metrics: bool(metrics.problems))
-        (problem,) = decode_report(json.dumps(raft.inspect().as_dict())).problems
+        (problem,) = decode_report(json.dumps(raft.admin.inspect().as_dict())).problems
     assert (problem.name, problem.is_warning) == (f"attribute `{attribute}`", False)
     assert text in problem.text
     await raft.wait(5).until(lambda metrics: not metrics.problems)

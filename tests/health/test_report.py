@@ -1,4 +1,4 @@
-"""`Raft.inspect` reads the last entries while the storage thread truncates or compacts the log."""
+"""`inspect` reads the last entries while the storage thread truncates or compacts the log."""
 
 from __future__ import annotations
 

@@ -44,8 +44,8 @@ async def test_the_official_client_checks_and_watches() -> None:
         for garbage in (b"\xff", b"\x0a\x01\xff", b"\x0a\x00" * 1000):
             call: Any = channel.unary_unary("/grpc.health.v1.Health/Check")
             assert await call(garbage).code() == grpc.StatusCode.INVALID_ARGUMENT
-        raft.runtime_config.elect = False
-        await raft.step_down()
+        raft.admin.runtime_config.elect = False
+        await raft.admin.step_down()
         assert (await watch.read()).status == Response.NOT_SERVING
         assert await serving() == [True, True, False, False]
         await raft.quit()

@@ -21,7 +21,7 @@ from tests.support.simulation import FEW_HEARTBEATS, simulated
 
 def value(raft: Raft[Any], name: str, **wanted: str) -> float:
     """Return the sum of the series that have these labels."""
-    samples = _samples(Health("", "", ""), raft.inspect())
+    samples = _samples(Health("", "", ""), raft.admin.inspect())
     found = [v for n, end, labels, v in samples if n + end == name and labels == labels | wanted]
     assert found, name
     return sum(found)
@@ -60,7 +60,7 @@ async def check_slow_call(cluster: SimulatedCluster, node_id: int, kind: str, ca
     """Make a call on a node whose state machine hangs. Node 1 is the leader."""
     node, leader = cluster.nodes[node_id], cluster.nodes[1]
     node.stall(disk=False)
-    with node.raft.monitor.measure_latencies(), leader.raft.monitor.measure_latencies():
+    with node.raft._monitor.measure_latencies(), leader.raft._monitor.measure_latencies():
         (error,) = await asyncio.gather(call(node.raft), return_exceptions=True)
     node.unstall()
     assert isinstance(error, RaftifyError)
@@ -74,7 +74,7 @@ async def check_slow_call(cluster: SimulatedCluster, node_id: int, kind: str, ca
 @simulated(1, machine=Machine)
 async def test_a_burst_is_one_sample_and_each_error_counts(cluster: SimulatedCluster) -> None:
     raft = (await cluster.leader()).raft
-    with raft.monitor.measure_latencies():
+    with raft._monitor.measure_latencies():
         entries = [b"good", *[b"bad"] * 20]
         await asyncio.gather(*map(raft.propose, entries), return_exceptions=True)
     assert value(raft, "write_duration_seconds_count") == 1
@@ -105,7 +105,7 @@ async def test_the_calls_of_a_client_count_once(tmp_path: Path) -> None:
         await cluster.static(2)
         leader = await cluster.leader()
         raft, other = leader.raft, next(n.raft for n in cluster.nodes.values() if n is not leader)
-        with raft.monitor.measure_latencies():
+        with raft._monitor.measure_latencies():
             await other.propose(b"forwarded")
             await other.query(b"")
             assert not value(raft, "write_duration_seconds_count")

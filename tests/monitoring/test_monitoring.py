@@ -71,7 +71,7 @@ async def test_the_checks_follow_a_node_through_restore_replay_and_stop(tmp_path
     address, http = free_address(), free_address()
     async with Raft.bootstrap(1, address, LmdbStorage.create(tmp_path, Config()), Counter()) as old:
         await old.propose(b"x")
-        await old.make_snapshot()
+        await old.admin.make_snapshot()
         await old.propose(b"x")
     (stop_snapshot,) = (tmp_path / "snapshots").glob("*.stop")
     stop_snapshot.unlink()  # like a crash, so that the node replays an entry
@@ -120,7 +120,7 @@ async def test_the_console_uses_the_certificate_of_its_node(tmp_path: Path) -> N
     http, authority = free_address(), Authority.create(tmp_path / "certs")
     tls = TlsConfig(directory=authority.issue("a", "member", hosts=["127.0.0.1"]))
     async with single(tls=tls) as raft, aiohttp.ClientSession() as session:
-        assert raft.inspect().security == "tls"
+        assert raft.admin.inspect().security == "tls"
         async with serve_http(raft, http, console=True):
             page = await session.ws_connect(f"http://{http}/live")
             while (
@@ -139,7 +139,9 @@ async def test_only_the_console_checks_the_host_name() -> None:
         return int((await read_until_closed(http, request)).split()[1])
 
     http, monitor = free_address(), NodeMonitor("node1:7171", Config())
-    async with serve_http(Mock(monitor=monitor), http, console=True, allowed_hosts=["Ops.example"]):
+    async with serve_http(
+        Mock(_monitor=monitor), http, console=True, allowed_hosts=["Ops.example"]
+    ):
         for header, console_status in {
             "Host: node1.example.org:7180": 403,
             "Host: localhost\r\nOrigin: http://evil.example": 403,
@@ -215,7 +217,7 @@ async def test_several_nodes_share_a_registry_that_any_thread_scrapes(tmp_path: 
             await stack.enter_async_context(node)
         for node in nodes.values():
             await node.ready()
-            await node.make_snapshot()
+            await node.admin.make_snapshot()
         assert await asyncio.to_thread(values, "is_leader") == values("is_leader") == [0, 1]
         assert values("snapshot_duration_seconds_count") == [1, 1]
         for kind in ("commit", "apply", "disk_sync", "send"):
@@ -273,9 +275,9 @@ async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyP
         with monkeypatch.context() as patch:
             patch.setattr(Counter, "snapshot", lambda _self: 1 / 0)
             with pytest.raises(StateMachineError):
-                await raft.make_snapshot()
+                await raft.admin.make_snapshot()
         assert await has_warning()
-        await raft.make_snapshot()
+        await raft.admin.make_snapshot()
         assert not await has_warning()
 
 

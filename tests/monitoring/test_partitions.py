@@ -329,9 +329,9 @@ async def test_the_lag_of_a_silent_member_after_an_election(cluster: SimulatedCl
         await old.raft.propose(b"x")
     await cluster.converge()
     cluster.network.isolate(silent.name)
-    await old.raft.transfer_leader(new.id)
+    await old.raft.admin.transfer_leader(new.id)
     await new.raft.propose(b"x")
-    report = new.raft.inspect()
+    report = new.raft.admin.inspect()
     lags = {
         labels["peer_id"]: value
         for name, _, labels, value in _samples(Health("", "", ""), report)

@@ -33,7 +33,7 @@ async def test_compacted_entries_are_archived(
         node = await cluster.bootstrap()
         for number in range(30):
             await node.raft.propose(b"entry %d" % number)
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
         compacted = node.raft.metrics().compacted_index
         assert compacted >= 31
         found = [*ArchiveReader(archive).entries(0, 1000)]
@@ -60,7 +60,7 @@ async def test_the_working_directory_may_change(
         monkeypatch.chdir("elsewhere")
         for data in (b"first", b"second"):
             await node.raft.propose(data)
-            await node.raft.make_snapshot()
+            await node.raft.admin.make_snapshot()
     found = [entry.data for entry in ArchiveReader(tmp_path / "archive").entries(0, 99)]
     assert found[-2:] == [b"first", b"second"]
     assert not list((tmp_path / "elsewhere").iterdir())
@@ -80,11 +80,11 @@ async def test_entries_stay_in_the_log_if_archiving_fails(
         with monkeypatch.context() as full, caplog.at_level(logging.ERROR):
             full.setattr(LogArchive, "append", fail)
             before = node.raft.metrics().compacted_index
-            await node.raft.make_snapshot()
+            await node.raft.admin.make_snapshot()
             assert node.raft.metrics().compacted_index == before
         assert "the log is not compacted" in caplog.text
         assert await node.raft.propose(b"later") == b"later:1"
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
         assert node.raft.metrics().compacted_index > 20
         found = [entry.data for entry in ArchiveReader(archive).entries(0, 1000) if entry.data]
         assert found == [*(b"entry %d" % number for number in range(20)), b"later"]
@@ -101,7 +101,7 @@ async def test_a_machine_that_lost_its_disk_starts_another_archive(tmp_path: Pat
         async with node as raft:
             await raft.ready(timeout=60)
             await raft.propose(data)
-            await raft.make_snapshot()
+            await raft.admin.make_snapshot()
     (subdirectory,) = (path for path in archive.iterdir() if path.is_dir())
     for directory, expected in ((archive, [b"old"]), (subdirectory, [b"new", b"newer"])):
         found = [entry.data for entry in ArchiveReader(directory).entries(0, 99)]

@@ -111,7 +111,7 @@ async def warning_for(cluster: SimulatedCluster, node: SimulatedNode, name: str)
     # That kind would make `status` and `can-stop` treat the node as blocked.
     assert ProblemKind.STATE_MACHINE not in [each.kind for each in node.runtime.state.problems]
     assert name in problem.text
-    assert name in [each.name for each in node.raft.inspect().problems]
+    assert name in [each.name for each in node.raft.admin.inspect().problems]
     return problem
 
 
@@ -201,7 +201,7 @@ async def test_the_node_continues_and_names_the_method(
     elif name == "snapshot":
         setattr(kind, name, staticmethod(method))  # the first snapshot must succeed
         with pytest.raises(StateMachineError):
-            await node.raft.make_snapshot()
+            await node.raft.admin.make_snapshot()
     problem = await warning_for(cluster, node, name)
     assert problem.text in messages(caplog, logging.WARNING)
     assert "private data" not in problem.text
@@ -224,7 +224,7 @@ async def test_a_warning_ends_and_a_refused_query_causes_none(cluster: Simulated
         with pytest.raises(QueryFailed):
             await node.raft.query(b"refused")
         await asyncio.sleep(1)
-    assert node.raft.inspect().problems == ()
+    assert node.raft.admin.inspect().problems == ()
 
 
 # -- slow methods ---------------------------------------------------------------------------

@@ -37,7 +37,7 @@ async def test_a_leader_replaces_a_corrupted_snapshot(
         leader = await cluster.leader()
         for i in range(20):
             await leader.raft.propose(b"line %d" % i)
-        index = await leader.raft.make_snapshot()
+        index = await leader.raft.admin.make_snapshot()
         [file] = (leader.log_dir / "snapshots").glob("*.snapshot")
         damage(file)
         late = cluster.restart(late)
@@ -59,7 +59,7 @@ async def test_a_state_that_proves_wrong_behind_a_slow_write_is_not_saved(
     worker = node.runtime.context.executors.storage
     assert isinstance(worker, SimulatedWorker)
     worker._latency.stalled = True
-    taking = asyncio.ensure_future(node.raft.make_snapshot(timeout=20))
+    taking = asyncio.ensure_future(node.raft.admin.make_snapshot(timeout=20))
     await cluster.until(lambda: bool(worker._queue))
     runner.condition.differ_from_leader()
     node.unstall()

@@ -58,7 +58,7 @@ async def test_blocking_state_machine_methods_delay_no_heartbeat(tmp_path: Path)
         leader = await cluster.leader()
         term = leader.raft.metrics().term
         assert await leader.raft.propose(b"slow") == b"slow:1"
-        await leader.raft.make_snapshot()
+        await leader.raft.admin.make_snapshot()
         joiner = await cluster.join(leader)
         await cluster.wait_until_applied()
         assert joiner.machine.restored == 1

@@ -67,7 +67,7 @@ async def test_reads_of_the_membership_do_not_wait_for_the_local_apply(
     others = {1, 2, 3} - {node.id}
     node.stall()
     await leader.raft.add_learner(5, "n5:7000", blocking=False)
-    assert await node.raft.wait_for_member(leader.id, timeout=2) > 0
+    assert await node.raft.admin.wait_for_member(leader.id, timeout=2) > 0
     with pytest.raises(LocalApplyPending) as caught:
         await node.raft.change_membership(others, retain=True, timeout=2)
     assert set(caught.value.result.conf_state.voters) == others
@@ -82,7 +82,7 @@ async def test_a_follower_follows_the_leader_that_it_has_selected(
     leader, node = await cluster.leader(), await follower(cluster)
     other = next(n for n in cluster.running() if n not in (leader, node))
     cluster.network.set_link(other.name, node.name, LinkConditions(delay=0.2))
-    assert await node.raft.transfer_leader(other.id) == other.id
+    assert await node.raft.admin.transfer_leader(other.id) == other.id
     assert node.raft.get_leader_id() == other.id
 
 

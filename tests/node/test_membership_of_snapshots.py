@@ -36,7 +36,7 @@ async def test_a_snapshot_is_not_stored_before_its_membership(
     await cluster.until(lambda: state.applied >= change.index)
     follower.disk_latency = 0.0001
     assert storage.membership().index < change.index
-    await follower.raft.make_snapshot()
+    await follower.raft.admin.make_snapshot()
     assert stored == [change.index]
 
 
@@ -50,7 +50,7 @@ async def test_a_snapshot_has_no_membership_from_after_its_index(cluster: Simula
     follower.stall(disk=False)
     await leader.raft.propose(b"the snapshot waits until this entry is applied")
     await cluster.until(lambda: state.conf_applied_index > state.applied)
-    taking = asyncio.ensure_future(follower.raft.make_snapshot())
+    taking = asyncio.ensure_future(follower.raft.admin.make_snapshot())
     change = await leader.raft.add_learner(9, "absent:1", blocking=False)
     await cluster.until(lambda: state.membership.index == change.index)
     assert state.applied < change.index - 1

@@ -50,7 +50,7 @@ async def test_pending_calls_fail_when_the_node_stops(tmp_path: Path) -> None:
         writing = asyncio.create_task(node.raft.propose(b"a"))
         assert isinstance(node.machine, Gated)
         await node.machine.started.wait()
-        asking = asyncio.create_task(node.raft.make_snapshot())
+        asking = asyncio.create_task(node.raft.admin.make_snapshot())
         await asyncio.sleep(0)
         await cluster.stop(node)
         with pytest.raises(OutcomeUnknown):
@@ -77,7 +77,7 @@ async def test_an_exception_in_snapshot_does_not_stop_the_node(tmp_path: Path) -
         for i in range(10):
             await node.raft.propose(f"k{i}".encode())
         with pytest.raises(StateMachineError, match="no snapshot"):
-            await node.raft.make_snapshot()
+            await node.raft.admin.make_snapshot()
         assert await node.raft.propose(b"more") == b"more:1"
 
 
@@ -192,7 +192,7 @@ async def test_inspect_works_after_the_node_has_stopped(tmp_path: Path) -> None:
         node = await cluster.bootstrap()
         await node.raft.propose(b"a")
         await cluster.stop(node)
-        assert node.raft.inspect().applied == 3
+        assert node.raft.admin.inspect().applied == 3
 
 
 async def test_a_failure_in_aenter_stops_the_node(

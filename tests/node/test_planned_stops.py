@@ -212,11 +212,11 @@ async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
     await asyncio.sleep(SOON)  # it answers a heartbeat
 
     with pytest.raises(ConfChangeRejected, match="is stopping"):
-        await leader.raft.transfer_leader(node.id)
+        await leader.raft.admin.transfer_leader(node.id)
 
     await stopping
     node.start()
-    assert await leader.raft.transfer_leader(node.id) == node.id
+    assert await leader.raft.admin.transfer_leader(node.id) == node.id
 
 
 @simulated()
@@ -231,7 +231,7 @@ async def test_a_transfer_fails_at_once_if_its_target_has_just_begun_to_stop(
     began = cluster.now
 
     with pytest.raises(OutcomeUnknown, match="is stopping"):
-        await leader.raft.transfer_leader(node.id)
+        await leader.raft.admin.transfer_leader(node.id)
 
     await leader.raft.propose(b"x")
     assert cluster.now - began < SOON
@@ -247,7 +247,7 @@ async def test_a_target_that_stops_during_its_election_passes_the_leadership_on(
     leader = await cluster.leader()
     node, other = others(cluster, leader)
     began = cluster.now
-    transfer = asyncio.create_task(leader.raft.transfer_leader(node.id))
+    transfer = asyncio.create_task(leader.raft.admin.transfer_leader(node.id))
     await cluster.until(lambda: node.runtime.state.role is Role.CANDIDATE)
 
     await node.stop()
@@ -276,7 +276,7 @@ async def test_a_transfer_without_a_target_selects_the_best_voter(
     behind.stall()
     await leader.raft.propose(b"x")
     # A follower forwards the call, and the leader selects the target.
-    assert await behind.raft.transfer_leader() == level.id
+    assert await behind.raft.admin.transfer_leader() == level.id
     assert level.raft.is_leader()
     behind.unstall()
 
@@ -285,7 +285,7 @@ async def test_a_transfer_without_a_target_selects_the_best_voter(
 async def test_a_single_node_cannot_transfer_leadership(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
     with pytest.raises(ConfChangeRejected, match="none can become leader"):
-        await leader.raft.transfer_leader()
+        await leader.raft.admin.transfer_leader()
     await leader.raft.propose(b"x")
 
 

@@ -119,7 +119,7 @@ async def test_a_full_file_system(tmp_path: Path, leads: bool) -> None:
             victim = first
             async with create_client([n.address for n in cluster.nodes], timeout=30) as client:
                 target = victim if leads else cluster.nodes[1]
-                await client.transfer_leader(target.node_id)
+                await client.admin.transfer_leader(target.node_id)
                 filler = disk / "filler"
                 with filler.open("wb", buffering=0) as file:
                     try:

@@ -21,7 +21,7 @@ async def test_a_rejected_snapshot_is_deleted(cluster: SimulatedCluster, is_old_
     leader = await cluster.leader()
     (follower,) = (node for node in cluster.running() if node is not leader)
     await leader.raft.propose(b"a")
-    await leader.raft.make_snapshot()
+    await leader.raft.admin.make_snapshot()
     await cluster.wait_applied()
     before = {*follower.storage._folder.names}
     snapshot = leader.runtime.storage.latest_snapshot()

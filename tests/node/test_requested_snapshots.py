@@ -53,10 +53,10 @@ async def test_a_requested_snapshot_replaces_the_state_at_the_same_index(
 async def test_an_own_snapshot_does_not_replace_a_requested_one(cluster: SimulatedCluster) -> None:
     """The follower takes a snapshot of its state while it receives that of the leader."""
     leader, follower = await cluster.leader(), await follower_with_other_state(cluster)
-    await leader.raft.make_snapshot()
+    await leader.raft.admin.make_snapshot()
     storage = follower.runtime.storage
     follower.apply_latency = 2.0
-    own = asyncio.create_task(follower.raft.make_snapshot(timeout=20))
+    own = asyncio.create_task(follower.raft.admin.make_snapshot(timeout=20))
     await request_snapshot(follower)
     await cluster.until(lambda: storage.latest_snapshot().metadata.index > 1, 10)
     assert not own.done()

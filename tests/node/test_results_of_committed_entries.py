@@ -48,7 +48,7 @@ async def test_a_transfer_fails_no_write(cluster: SimulatedCluster, caller: str)
     async with client, writers(raft.propose if caller == "member" else client.propose):
         for _ in range(3):
             await asyncio.sleep(0.2)
-            await raft.transfer_leader()
+            await raft.admin.transfer_leader()
 
 
 @simulated()
@@ -62,7 +62,7 @@ async def test_a_transfer_fails_no_write_that_only_the_next_leader_commits(
     committed = leader.runtime.state.committed
     proposal = asyncio.create_task(leader.raft.propose(b"late"))
     await cluster.until(lambda: target.runtime.context.raw.last_index > committed)
-    transfer = asyncio.create_task(leader.raft.transfer_leader(target.id))
+    transfer = asyncio.create_task(leader.raft.admin.transfer_leader(target.id))
     await cluster.until(lambda: not leader.leads)
     assert leader.runtime.state.committed == committed
     assert await proposal == b"late:1"
@@ -98,7 +98,7 @@ async def test_a_deposed_leader_that_learns_of_no_commit_fails_its_entry_before_
     committed = leader.runtime.state.committed
     proposal = asyncio.create_task(leader.raft.propose(b"late", timeout=60))
     await cluster.until(lambda: target.runtime.context.raw.last_index > committed)
-    transfer = asyncio.create_task(leader.raft.transfer_leader(target.id))
+    transfer = asyncio.create_task(leader.raft.admin.transfer_leader(target.id))
     await cluster.until(lambda: not leader.leads)
     cluster.network.isolate(leader.name)
     began = cluster.now
@@ -157,10 +157,10 @@ async def test_an_entry_without_a_quorum_delays_a_stop_by_one_election_timeout_a
 ) -> None:
     leader = await cluster.leader()
     await cluster.wait_applied()
-    leader.raft.runtime_config.tick = False  # so it does not notice the lost quorum
+    leader.raft.admin.runtime_config.tick = False  # so it does not notice the lost quorum
     cluster.network.isolate(leader.name)
     proposal = asyncio.create_task(leader.raft.propose(b"uncommitted"))
-    await cluster.until(lambda: bool(leader.raft.inspect().pending_proposals))
+    await cluster.until(lambda: bool(leader.raft.admin.inspect().pending_proposals))
     began = cluster.now
     await leader.stop(handover=False)
     assert cluster.now - began < 2 * cluster.config.election_timeout

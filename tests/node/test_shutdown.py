@@ -42,9 +42,9 @@ async def keep_busy(node: SimulatedNode) -> None:
         calls = [
             node.raft.propose(b"x", timeout=1),
             node.raft.read_index(timeout=1),
-            node.raft.make_snapshot(timeout=1),
-            node.raft.transfer_leader(to, timeout=1),
-            node.raft.campaign(timeout=1),
+            node.raft.admin.make_snapshot(timeout=1),
+            node.raft.admin.transfer_leader(to, timeout=1),
+            node.raft.admin.campaign(timeout=1),
         ]
         async with asyncio.timeout(5):
             results = await asyncio.gather(*calls, return_exceptions=True)
@@ -165,7 +165,7 @@ async def run_cluster(directory: Path) -> None:
     async with LocalCluster(directory) as cluster:
         first = await cluster.grow_to(3)
         await asyncio.gather(*(first.raft.propose(f"k{i}".encode()) for i in range(100)))
-        await first.raft.make_snapshot()
+        await first.raft.admin.make_snapshot()
         leaver = cluster.nodes.pop(3)
         await leaver.raft.leave()
         await leaver.task

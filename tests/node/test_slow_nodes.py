@@ -65,7 +65,7 @@ async def test_a_slow_state_machine_causes_no_election(
     late.crash()
     for i in range(30):
         await leader.raft.propose(f"k{i}".encode(), timeout=60)
-    await leader.raft.make_snapshot(timeout=60)
+    await leader.raft.admin.make_snapshot(timeout=60)
     late.start()
     assert await leader.raft.propose(b"slow", timeout=60) == b"slow:1"
     began = cluster.now
@@ -118,13 +118,13 @@ async def test_a_snapshot_is_created_while_another_one_is_received(
             lambda: late.runtime.state.conf_applied_index > late.runtime.state.applied, 10
         )
         # This call waits for the busy state machine. In the meantime, the log is replaced.
-        creating = asyncio.create_task(late.raft.make_snapshot(timeout=100))
+        creating = asyncio.create_task(late.raft.admin.make_snapshot(timeout=100))
         await asyncio.sleep(0.1)
         cluster.network.isolate(late.name)
         await slow
         for i in range(10):
             await leader.raft.propose(f"m{i}".encode(), timeout=100)
-        await leader.raft.make_snapshot(timeout=100)
+        await leader.raft.admin.make_snapshot(timeout=100)
         cluster.network.heal()
         await asyncio.gather(creating, return_exceptions=True)
         await cluster.wait_applied()
@@ -180,7 +180,7 @@ SMALL_LIMITS = RaftConfig(
 async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluster) -> None:
     """Bug 59: it rejects proposals after a limit. After the partition, all entries are accepted."""
     leader = await cluster.leader()
-    leader.raft.runtime_config.tick = False  # it does not notice that it has no quorum
+    leader.raft.admin.runtime_config.tick = False  # it does not notice that it has no quorum
     cluster.network.isolate(leader.name)
     last = leader.runtime.storage.last_index()
     outcomes = []
@@ -191,7 +191,7 @@ async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluste
         Overloaded.__name__, DeadlineExceeded.__name__, NoLeader.__name__
     }  # fmt: skip
     assert leader.runtime.storage.last_index() - last <= 100_000 // 5000 + 1
-    leader.raft.runtime_config.tick = True
+    leader.raft.admin.runtime_config.tick = True
     cluster.network.heal()
     await asyncio.sleep(5)
     await cluster.wait_applied()
@@ -285,7 +285,7 @@ async def test_a_transfer_to_an_unreachable_node_blocks_writes_for_one_timeout(
     leader = await cluster.leader()
     target = next(n for n in cluster.running() if n is not leader)
     cluster.network.isolate(target.name)
-    transfer = asyncio.create_task(leader.raft.transfer_leader(target.id))
+    transfer = asyncio.create_task(leader.raft.admin.transfer_leader(target.id))
     await asyncio.sleep(0.01)
     began = cluster.now
     assert await leader.raft.propose(b"x") == b"x:1"

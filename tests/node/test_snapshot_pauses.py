@@ -111,12 +111,12 @@ async def test_a_replaced_machine_does_not_wait_for_its_own_turn(
     leader = await cluster.leader()
     await leader.raft.propose(b"x")
     for node in cluster.running():
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     await leader.raft.propose(b"x")
     await cluster.converge()
     leader = await cluster.leader()
     replaced = next(node for node in cluster.running() if node is not leader)
-    taking = asyncio.create_task(replaced.raft.make_snapshot())
+    taking = asyncio.create_task(replaced.raft.admin.make_snapshot())
     while replaced.machine not in SlowSnapshots.running:  # noqa: ASYNC110 - there is no event
         await asyncio.sleep(0.1)
     taking.cancel()
@@ -170,7 +170,7 @@ async def test_a_snapshot_that_hangs_loses_its_turn(cluster: SimulatedCluster) -
 async def test_the_leader_takes_a_requested_snapshot_itself(cluster: SimulatedCluster) -> None:
     """After each transfer, the follower needed a newer snapshot with the new leader's entry."""
     for node in cluster.running():
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     leader = await cluster.leader()
     await leader.raft.propose(b"x")
     await cluster.converge()

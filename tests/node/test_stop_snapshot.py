@@ -65,7 +65,7 @@ async def test_an_edited_apply_does_not_change_old_entries(
 async def test_many_restarts_keep_the_log_and_one_more_file(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
     await node.raft.propose(b"first")
-    index = await node.raft.make_snapshot()
+    index = await node.raft.admin.make_snapshot()
     for text in "abc":
         await node.raft.propose(text.encode())
         await node.stop()
@@ -139,7 +139,7 @@ async def test_a_slow_snapshot_does_not_delay_the_stop(
     node = await cluster.leader()
     node.machine.seconds = 4
     if is_known:
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     await node.raft.propose(b"a")
     start = cluster.now
     await node.stop()
@@ -172,7 +172,7 @@ async def test_a_stop_does_not_keep_the_file_of_a_failed_snapshot(
         raise ValueError
 
     vars(node.machine)["snapshot"] = fail
-    taking = asyncio.ensure_future(node.raft.make_snapshot())
+    taking = asyncio.ensure_future(node.raft.admin.make_snapshot())
     await cluster.until(lambda: writer._latency.stalled)
     stopping = asyncio.create_task(node.stop())
     await cluster.until(lambda: len(writer._queue) > 1)  # the stop snapshot follows
@@ -210,7 +210,7 @@ async def test_a_regular_snapshot_of_a_wrong_state_leaves_no_file(
     await node.raft.propose(b"a")
     runner = node.runtime._runner
     node.disk_latency = 0.1
-    taking = asyncio.create_task(node.raft.make_snapshot())
+    taking = asyncio.create_task(node.raft.admin.make_snapshot())
     await cluster.until(lambda: runner.snapshot_seconds is not None)
     runner.condition.differ_from_leader()
     with pytest.raises(SnapshotTemporarilyUnavailable):
@@ -225,7 +225,7 @@ async def test_it_is_deleted_for_space_only_beside_a_readable_snapshot(
 ) -> None:
     node = await cluster.leader()
     await node.raft.propose(b"a")
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     (latest,) = node.storage._folder.names.values()
     await node.raft.propose(b"b")
     await node.stop()

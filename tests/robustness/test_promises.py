@@ -47,14 +47,14 @@ async def test_a_read_sees_each_acknowledged_write(cluster: Cluster) -> None:
     assert "first" in other.machine.entries
 
     other.disk_latency = 0.001
-    old.raft.runtime_config.tick = False  # it does not notice that it has no quorum
+    old.raft.admin.runtime_config.tick = False  # it does not notice that it has no quorum
     cluster.network.isolate(old.name)
     await cluster.until(lambda: other.runtime.state.leader_id not in (0, old.id))
     assert await can_write(other, "second")
     assert old.leads
     with pytest.raises(RaftifyError):  # its state lacks "second"
         await old.raft.read_index(timeout=3)
-    old.raft.runtime_config.tick = True
+    old.raft.admin.runtime_config.tick = True
     cluster.heal()
 
 

@@ -148,7 +148,7 @@ async def serve(raft: Raft[Tally], task: asyncio.Task[None], lines: asyncio.Stre
             case b"trim":
                 respond("trim", trim())
             case b"snapshot":
-                respond("snapshot", await raft.make_snapshot())
+                respond("snapshot", await raft.admin.make_snapshot())
             case _:
                 break
 
@@ -165,7 +165,7 @@ def trim() -> bool:
 def describe(raft: Raft[Tally]) -> dict[str, object]:
     machine = raft.state_machine()
     return {
-        **raft.inspect().as_dict(),
+        **raft.admin.inspect().as_dict(),
         "order": machine.order,
         "counts": machine.counts,  # it replaces that of the report
         "restored": machine.restored,

@@ -23,7 +23,7 @@ from tests.support.ports import free_address
 
 async def fill_objects(node: Node[Shop], address: str, call: Path) -> None:
     await node.with_options(key="first").call(Shop.order, "ann", Decimal("1.50"))
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     await node.call(Shop.order, "bob", Decimal("2.50"))
     with last_call_saved(ClientCalls, "request", call):
         async with Client(Shop, cluster=[address]) as client:
@@ -42,7 +42,7 @@ async def fill_jobs(node: Node[Depot], address: str, call: Path) -> None:
             assert code == 0, error
             failed = [line for line in output.splitlines() if json.loads(line)["error"]]
         await cli.run_json("jobs", "pause", address)
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     with last_call_saved(ClientCalls, "request", call):
         async with Client(Depot, cluster=[address]) as client:
             await client.call(Depot.store, "eve", 1)

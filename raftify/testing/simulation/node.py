@@ -640,16 +640,25 @@ class _NodeView:
 
 
 class _RaftProxy:
-    """Has the attributes of the node's `Raft`. Its coroutines run in the node's process."""
+    """Has the attributes of the node's `Raft`. Its coroutines run in the node's process.
 
-    def __init__(self, node: SimulatedNode) -> None:
+    Args:
+        part: returns the object with the attributes: the `Raft` itself, or its `admin`.
+    """
+
+    def __init__(
+        self, node: SimulatedNode, part: Callable[[Raft], object] = lambda raft: raft
+    ) -> None:
         self._node = node
+        self._part = part
 
     def __getattr__(self, name: str) -> Any:
         node = self._node
         if node.facade is None:
             raise NodeStopped(f"{node.name} was never started")
-        value = getattr(node.facade, name)
+        if name == "admin":
+            return _RaftProxy(node, lambda raft: raft.admin)
+        value = getattr(self._part(node.facade), name)
         if not inspect.iscoroutinefunction(value):
             return value
 
@@ -657,7 +666,9 @@ class _RaftProxy:
             text = describe_call(name, args, kwargs)
             record_result = node.cluster.record_call(node.view, text)
             try:
-                result = await node.call(lambda raft: getattr(raft, name)(*args, **kwargs))
+                result = await node.call(
+                    lambda raft: getattr(self._part(raft), name)(*args, **kwargs)
+                )
             except (Exception, asyncio.CancelledError) as error:
                 record_result(type(error).__name__, str(error).encode())
                 raise

@@ -23,7 +23,7 @@ async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
         async def state() -> dict[str, object]:
             engine = machine.engine
             return {
-                **raft.inspect().as_dict(),
+                **raft.admin.inspect().as_dict(),
                 "orders": engine.sequence,
             }
 
@@ -32,7 +32,7 @@ async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
             return zlib.crc32(machine.snapshot())
 
         async def snapshot() -> int:
-            return await raft.make_snapshot()
+            return await raft.admin.make_snapshot()
 
         await serve_commands({"state": state, "checksum": checksum, "snapshot": snapshot})
 

@@ -24,7 +24,7 @@ CALLS: dict[str, Callable[[Raft[Any]], Awaitable[object]]] = {
     "query": lambda raft: raft.query(b"x"),
     "stale query": lambda raft: raft.query(b"x", stale=True),
     "read_index": lambda raft: raft.read_index(),
-    "make_snapshot": lambda raft: raft.make_snapshot(),
+    "make_snapshot": lambda raft: raft.admin.make_snapshot(),
     "change_config": lambda raft: raft.change_config(remove=[2]),
     "wait": lambda raft: raft.wait(5).applied_index_at_least(10**6),
     "quit": lambda raft: raft.quit(),
@@ -97,7 +97,7 @@ async def test_a_snapshot_that_calls_its_node_fails(tmp_path: Path) -> None:
         await raft.ready(timeout=30)
         machine.raft, machine.at = raft, "snapshot"
         with pytest.raises(StateMachineError, match="`snapshot` of the state machine called its"):
-            await raft.make_snapshot(timeout=20)
+            await raft.admin.make_snapshot(timeout=20)
         assert await raft.propose(b"a") == b"a:1"
 
 

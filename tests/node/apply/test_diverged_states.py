@@ -146,7 +146,7 @@ async def test_a_restart_does_not_forget_a_difference_from_the_leader(
     cluster: SimulatedCluster,
 ) -> None:
     leader, node, _ = await diverge(cluster, "", "!", "?")
-    await node.raft.make_snapshot()  # so a replay has the difference, too
+    await node.raft.admin.make_snapshot()  # so a replay has the difference, too
     with patch.object(leader.runtime._runner, "snapshot", AsyncMock(return_value=None)):
         await cluster.until(lambda: node.runtime._runner.condition.is_wrong, timeout=INTERVAL + 10)
         await asyncio.sleep(0.5)
@@ -169,7 +169,7 @@ async def test_a_member_that_alone_rejects_an_entry_stops_although_the_leader_ch
         await write(cluster)
         await cluster.converge()
     for number in range(int(INTERVAL) + 3):
-        await (await cluster.leader()).raft.transfer_leader([second, first][number % 2].id)
+        await (await cluster.leader()).raft.admin.transfer_leader([second, first][number % 2].id)
         await asyncio.sleep(1)
     assert isinstance(bad.failure, StateDiverged)
 
@@ -196,7 +196,7 @@ async def test_a_differing_member_answers_as_soon_as_it_leads(cluster: Simulated
     condition = node.runtime._runner.condition
     with patch.object(node.runtime._hash_check, "_request_snapshot", AsyncMock()):
         await cluster.until(lambda: condition.is_wrong, timeout=INTERVAL + 10)
-        await leader.raft.transfer_leader(node.id)
+        await leader.raft.admin.transfer_leader(node.id)
         await cluster.until(lambda: node.leads)
         assert await node.raft.query(b"", timeout=0.2) == tally(node).encode()
 

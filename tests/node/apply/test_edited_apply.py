@@ -49,7 +49,11 @@ async def test_a_replay_that_differs_serves_nothing(cluster: SimulatedCluster, s
     node.apply_latency = 0.1
     start_with(node, New)
     await cluster.until(lambda: node.runtime.state.applied > 1)
-    calls = node.raft.query(b"", stale=True), node.raft.propose(b"cy 1"), node.raft.make_snapshot()
+    calls = (
+        node.raft.query(b"", stale=True),
+        node.raft.propose(b"cy 1"),
+        node.raft.admin.make_snapshot(),
+    )
     results = await asyncio.gather(*calls, return_exceptions=True)
     assert all(isinstance(result, NodeStopped | OutcomeUnknown) for result in results), results
     assert re.search(r"`apply` or `digest` was changed.*previous release", await diverged(node))
@@ -140,7 +144,7 @@ async def test_a_rollback_after_an_entry_ran_with_both_releases(
     await leader.raft.propose(b"ann 50")
     assert await node.raft.query(b"") == b""
     if wrong == "snapshot":
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     elif wrong == "stop snapshot":
         await node.stop()
         start_with(node, Old)
@@ -195,7 +199,7 @@ async def test_a_member_that_waits_for_a_repair_saves_no_snapshot(
     node.start()
     await asyncio.sleep(1)
     with pytest.raises(SnapshotTemporarilyUnavailable):
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     await node.stop()
     start_with(node, Old)
     await asyncio.sleep(1)

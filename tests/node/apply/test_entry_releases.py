@@ -103,7 +103,7 @@ async def wait_for_pause(cluster: Cluster, node: Node) -> None:
 
 async def lead(cluster: Cluster, node: Node) -> None:
     await cluster.converge()
-    await node.raft.transfer_leader(node.id)
+    await node.raft.admin.transfer_leader(node.id)
 
 
 async def assert_all_have(cluster: Cluster, entries: list[Any]) -> None:
@@ -324,7 +324,7 @@ async def test_the_snapshot_of_a_paused_member_has_the_sessions_from_before_the_
     restart(old, OLD)
     await wait_for_pause(cluster, old)
     assert old.runtime._runner.sessions.encode() == sessions_before
-    assert await old.raft.make_snapshot() == old.runtime.state.applied
+    assert await old.raft.admin.make_snapshot() == old.runtime.state.applied
 
     await install(cluster, old, NEW)
     await assert_all_have(cluster, [first.Set("a"), DELETE])
@@ -339,7 +339,7 @@ async def test_a_snapshot_of_the_leader_ends_the_pause(
     cluster.network.isolate(old.name)
     await leader.raft.propose(DELETE)
     await cluster.until(lambda: (leader.last_contact_seconds(old.id) or 0) > 10)
-    index = await leader.raft.make_snapshot()
+    index = await leader.raft.admin.make_snapshot()
     await cluster.until(lambda: leader.view.disk.first_index > index)
 
     cluster.heal()

@@ -81,7 +81,7 @@ def test_a_persistent_state_needs_no_index_of_a_rejected_entry() -> None:
             result, _ = await node.raft.propose_many([b"1", b"x"], return_exceptions=True)
             assert result == b"1:%d" % count
             if count == 2:
-                await node.raft.make_snapshot()
+                await node.raft.admin.make_snapshot()
             node.crash()
             node.start()
             await cluster.converge()

@@ -111,7 +111,7 @@ async def test_an_exception_reaches_only_the_caller(cluster: SimulatedCluster[Ta
 async def test_a_deposed_leader_answers_only_stale_reads(cluster: SimulatedCluster[Tally]) -> None:
     old, other, _ = cluster.running()
     await old.raft.propose(b"a")
-    old.raft.runtime_config.tick = False  # so it never notices that it has no quorum
+    old.raft.admin.runtime_config.tick = False  # so it never notices that it has no quorum
     cluster.network.isolate(old.name)
     await cluster.until(lambda: other.raft.get_leader_id() not in (0, old.id))
     await other.raft.propose(b"b")
@@ -135,7 +135,7 @@ async def test_a_read_waits_for_a_restore(cluster: SimulatedCluster[Tally]) -> N
     cluster.network.isolate(behind.name)
     await asyncio.sleep(3)
     await leader.raft.propose(b"a")
-    await leader.raft.make_snapshot()
+    await leader.raft.admin.make_snapshot()
     cluster.heal()
     await cluster.until(lambda: behind.machine.order == ["incomplete"])
     assert await behind.raft.read(order, stale=True) == ["a"]

@@ -76,7 +76,7 @@ async def test_a_snapshot_keeps_the_entries_that_are_being_sent(cluster: Simulat
     leader, late = await leader_and_late(cluster)
     while tally(late).counts.total() < 50:
         await leader.raft.propose(ENTRY)
-    index = await leader.raft.make_snapshot()
+    index = await leader.raft.admin.make_snapshot()
     assert 0 < leader.raft.metrics().compacted_index < index - 100
     await cluster.wait_applied()
     assert tally(late).restored == 0
@@ -87,7 +87,7 @@ async def test_a_compaction_during_a_pause_leads_to_a_snapshot(cluster: Simulate
     leader, late = await leader_and_late(cluster)
     while tally(late).counts.total() < 50:
         await leader.raft.propose(ENTRY)
-    await leader.raft.purge_log(await leader.raft.make_snapshot())
+    await leader.raft.admin.purge_log(await leader.raft.admin.make_snapshot())
     await cluster.wait_applied(timeout=5)
     assert tally(late).restored == 1
 
@@ -98,11 +98,11 @@ async def test_a_snapshot_keeps_the_entries_after_one_that_is_being_sent(
 ) -> None:
     leader, late = await leader_and_late(cluster)
     cluster.network.set_link(leader.name, late.name, LinkConditions(delay=0.2))
-    first = await leader.raft.make_snapshot()
+    first = await leader.raft.admin.make_snapshot()
     progress = leader.runtime._raw.raft.tracker.progress[late.id]
     await cluster.until(lambda: progress.pending_snapshot == first)
     await leader.raft.propose_many([ENTRY] * 50)
-    assert await leader.raft.make_snapshot() == first + 50
+    assert await leader.raft.admin.make_snapshot() == first + 50
     assert leader.raft.metrics().compacted_index == first
     await cluster.wait_applied()
     assert tally(late).restored == 1

@@ -126,7 +126,7 @@ async def test_an_io_error_during_a_call_stops_the_node_with_this_error(
     await cluster.until(lambda: node.runtime.state.running is RunningState.RUNNING)
     node.storage.fail_reads = True
     with pytest.raises(StorageError, match="cannot read"):
-        await node.raft.campaign()
+        await node.raft.admin.campaign()
     with pytest.raises(StorageError, match="cannot read"):
         await node.outcome()
     node.storage.fail_reads = False

@@ -46,7 +46,7 @@ async def test_a_leader_sends_entries_when_they_are_fetched(
         await leader.raft.propose(b"a")
     # Appends of the old leader can still be in its queue for the node.
     other = next(other for other in cluster.running() if other is not leader)
-    await leader.raft.transfer_leader(other.id)
+    await leader.raft.admin.transfer_leader(other.id)
     leader = other
     reads = fetch_slowly(monkeypatch)
     node.start()
@@ -79,6 +79,6 @@ async def test_entries_that_cannot_be_archived_yet_are_compacted_later(
     node = cluster.nodes[1]
     await node.raft.propose(b"a")
     fetch_slowly(monkeypatch, failures=1)
-    index = await node.raft.make_snapshot()
+    index = await node.raft.admin.make_snapshot()
     assert node.runtime.storage.first_index() <= index
-    assert await node.raft.purge_log(index) == index
+    assert await node.raft.admin.purge_log(index) == index

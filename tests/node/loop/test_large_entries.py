@@ -50,11 +50,11 @@ async def test_a_leader_with_higher_limits_can_replicate_large_entries(tmp_path:
     async with LocalCluster(tmp_path, **SLOW_ELECTIONS) as cluster:
         first_node = await cluster.grow_to(3)
         await cluster.wait_until_applied()
-        await first_node.raft.transfer_leader(2)
+        await first_node.raft.admin.transfer_leader(2)
         await cluster.stop(first_node)
         again = cluster.start(1, first_node.address, first_node.log_dir, **LARGE)
         await cluster.wait_until_applied()
-        await (await cluster.leader()).raft.transfer_leader(1)
+        await (await cluster.leader()).raft.admin.transfer_leader(1)
         await again.raft.propose(ENTRY, timeout=30)
         await again.raft.propose(b"after", timeout=20)
         await cluster.wait_until_applied()

@@ -79,7 +79,7 @@ async def test_the_node_continues_if_the_directory_is_unchanged(
         for _ in range(3):
             await asyncio.wait_for(checks.get(), 20)
             await node.raft.propose(b"x")
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
         await asyncio.wait_for(checks.get(), 20)
         assert not node.task.done()
 
@@ -94,11 +94,11 @@ async def test_a_lost_snapshot_is_replaced_so_that_the_node_can_start_again(
     async with LocalCluster(tmp_path, snapshot_keep_entries=0) as cluster:
         node = await cluster.bootstrap()
         await node.raft.propose(b"x")
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
         old = snapshot_names(node.log_dir)
         harm(next(node.log_dir.glob(pattern)))
         await until(lambda: bool(snapshot_names(node.log_dir) - old), 20)
-        await node.raft.make_snapshot()  # waits until the new file is the latest snapshot
+        await node.raft.admin.make_snapshot()  # waits until the new file is the latest snapshot
         await cluster.stop(node)
         again = cluster.restart(node)
         await again.raft.read_index(timeout=20)

@@ -68,7 +68,7 @@ async def test_a_fast_candidate_waits_for_a_slow_voter(cluster: SimulatedCluster
     leader, fast, slow = cluster.running()
     await cluster.wait_applied()
     slow.disk_latency = 3.0
-    slow.raft.runtime_config.elect = False
+    slow.raft.admin.runtime_config.elect = False
     # The time of a flush is random. After two short ones, the candidate would not wait long enough.
     for _ in range(6):
         await slow.raft.propose(b"a")
@@ -90,7 +90,7 @@ async def test_a_transfer_waits_for_the_flushes_of_its_target(cluster: Simulated
     for entry in (b"c", b"d"):  # the second one waits for the flush of the first
         writes.append(asyncio.create_task(leader.raft.propose(entry)))
         await asyncio.sleep(0.1)
-    assert await leader.raft.transfer_leader(target.id, timeout=15) == target.id
+    assert await leader.raft.admin.transfer_leader(target.id, timeout=15) == target.id
     assert await asyncio.gather(*writes) == [b"c:1", b"d:1"]
 
 
@@ -115,7 +115,7 @@ async def test_a_transfer_to_a_silent_voter_ends(cluster: SimulatedCluster) -> N
     target.pause()
     began = cluster.now
     with pytest.raises(OutcomeUnknown, match="did not become leader"):
-        await leader.raft.transfer_leader(target.id, timeout=15)
+        await leader.raft.admin.transfer_leader(target.id, timeout=15)
     assert 3.5 < cluster.now - began < 4.5
     target.resume()
 

@@ -32,7 +32,7 @@ async def start(cluster: SimulatedCluster, *sizes: int) -> list[SimulatedNode]:
         node.storage.size_bytes = size
         node.start()
         await cluster.wait_applied()
-    await nodes[0].raft.transfer_leader(1)
+    await nodes[0].raft.admin.transfer_leader(1)
     await asyncio.sleep(0.5)  # heartbeat responses replace the reports about the unlimited disks
     return nodes
 
@@ -89,7 +89,7 @@ async def test_a_full_cluster_rejects_only_proposals(
             node.start()
         await client.read_index()
         assert not await burst(two)
-        await client.transfer_leader(2)
+        await client.admin.transfer_leader(2)
         await three.leave()
     await cluster.wait_applied()
     assert tally(two).counts[ENTRY.decode()] == written > 0
@@ -188,7 +188,7 @@ async def test_one_full_node_does_not_stop_the_writes(
     await write(cluster, [unique(number) for number in range(120)])
     await cluster.until(lambda: is_reported(small))
     leader = await cluster.leader()
-    await leader.raft.make_snapshot()
+    await leader.raft.admin.make_snapshot()
     with pytest.raises(OutcomeUnknown):  # the snapshot does not fit either
         await small.raft.wait(15).applied_index_at_least(leader.raft.metrics().applied)
     assert is_reported(small)
@@ -218,7 +218,7 @@ async def test_a_snapshot_does_not_use_the_last_free_space(cluster: SimulatedClu
     [node] = await start(cluster, SMALL)
     tally(node).order.append("x" * (SMALL - 10_000))
     with pytest.raises(StorageFull, match="no space for the snapshot"):
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     await node.raft.propose(ENTRY)
 
 
@@ -243,7 +243,7 @@ async def test_a_start_with_a_log_above_the_map_size(cluster: SimulatedCluster) 
     node.start()
     await cluster.wait_applied()
     assert not await burst(node)
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     await node.raft.propose(ENTRY)
 
 
@@ -271,7 +271,7 @@ async def test_an_entry_that_can_never_fit_affects_no_other(cluster: SimulatedCl
     first, second = await start(cluster, SMALL, SMALL)
     with pytest.raises(QuotaExceeded):
         await first.raft.propose(b"x" * SMALL)
-    await first.raft.transfer_leader(second.id)
+    await first.raft.admin.transfer_leader(second.id)
     await asyncio.sleep(3)
     assert not is_reported(first)
     assert await second.raft.propose(b"a") == b"a:1"

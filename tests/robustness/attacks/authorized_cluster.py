@@ -100,7 +100,7 @@ class Cluster(ProcessCluster):
     async def remove(self, attacker: Attacker, *, block: bool = False) -> None:
         async with self.admin() as admin:
             if block:
-                await admin.block_machines([attacker.peer.name])
+                await admin.admin.block_machines([attacker.peer.name])
             await admin.change_config(remove=[attacker.peer.node_id])
 
     def admin(self) -> RaftServiceClient:

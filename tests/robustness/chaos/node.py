@@ -71,7 +71,7 @@ class Commands:
         return {command.__name__: command for command in commands}
 
     async def state(self) -> dict[str, object]:
-        return self._raft.inspect().as_dict()
+        return self._raft.admin.inspect().as_dict()
 
     async def vitals(self) -> dict[str, int]:
         """Return metrics that show leaks and can only be measured inside the process."""
@@ -108,7 +108,7 @@ class Commands:
         self._transport.set_routes(routes)
 
     async def transfer(self, to: int, timeout: float) -> None:
-        await self._raft.transfer_leader(to, timeout=timeout)
+        await self._raft.admin.transfer_leader(to, timeout=timeout)
 
     async def leave(self, timeout: float) -> None:
         await self._raft.leave(timeout=timeout)

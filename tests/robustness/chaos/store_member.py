@@ -48,7 +48,7 @@ class Commands:
         if not self._was_ready:
             await self._raft.ready()
             self._was_ready = True
-        return self._raft.inspect().as_dict()
+        return self._raft.admin.inspect().as_dict()
 
     async def get(self, key: str, timeout: float) -> str | None:
         return await _within(timeout, self._store.get(key))
@@ -70,13 +70,13 @@ class Commands:
         }
 
     async def snapshot(self) -> None:
-        await self._raft.make_snapshot()
+        await self._raft.admin.make_snapshot()
 
     async def routes(self, _routes: dict[str, str]) -> None:
         """Do nothing: machines in network namespaces reach each other directly."""
 
     async def transfer(self, to: int, timeout: float) -> None:
-        await self._raft.transfer_leader(to, timeout=timeout)
+        await self._raft.admin.transfer_leader(to, timeout=timeout)
 
     async def leave(self, timeout: float) -> None:
         await self._raft.leave(timeout=timeout)

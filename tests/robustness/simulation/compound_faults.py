@@ -105,7 +105,7 @@ async def snapshot_during_change(context: RunContext, random: Random) -> None:
         await node.call(lambda raft: raft.wait(1).until(has_applied))
     finally:
         node.disk_latency = 0.001
-    await node.raft.make_snapshot(timeout=_TIMEOUT)
+    await node.raft.admin.make_snapshot(timeout=_TIMEOUT)
 
 
 async def isolated_leader_with_stalled_disk(context: RunContext, random: Random) -> None:
@@ -248,8 +248,8 @@ async def duplicate_snapshot(context: RunContext, random: Random) -> None:
             await asyncio.sleep(random.uniform(0, 0.5))
             await propose_many(context, random, leader, 0.05)
             if random.random() < 0.5:
-                index = await node.raft.make_snapshot(timeout=_TIMEOUT)
-                await node.raft.purge_log(index, timeout=_TIMEOUT)
+                index = await node.raft.admin.make_snapshot(timeout=_TIMEOUT)
+                await node.raft.admin.purge_log(index, timeout=_TIMEOUT)
     finally:
         network.set_link(leader.name, node.name, LinkConditions())
 
@@ -282,8 +282,8 @@ async def _wait_for_successor(
 async def compact_log(context: RunContext, random: Random, leader: SimulatedNode) -> None:
     """Propose entries at `leader`, then create a snapshot and compact its log."""
     await propose_many(context, random, leader, _TIMEOUT)
-    index = await leader.raft.make_snapshot(timeout=_TIMEOUT)
-    await leader.raft.purge_log(index, timeout=_TIMEOUT)
+    index = await leader.raft.admin.make_snapshot(timeout=_TIMEOUT)
+    await leader.raft.admin.purge_log(index, timeout=_TIMEOUT)
 
 
 async def _interrupt_transfer(

@@ -304,7 +304,7 @@ async def replace_machine(
             await member.raft.change_config(remove=[node.id], timeout=timeout)
         except ConfChangeRejected:
             if member.runtime.state.membership.conf_state.voters_outgoing:
-                await member.raft.leave_joint(timeout=timeout)
+                await member.raft.admin.leave_joint(timeout=timeout)
             raise
     # An earlier attempt to join can have failed with data on the disk, also by a crash.
     node.wipe()

@@ -60,7 +60,7 @@ async def disaster_recovery(context: RunContext, members: list[SimulatedNode]) -
     random = Random(f"{context.config.seed}/refounding")
     source = random.choice(members)
     applied, state = source.runtime.state.applied, context.workload.state(source.machine)
-    index = await source.raft.make_snapshot(timeout=_TIMEOUT)
+    index = await source.raft.admin.make_snapshot(timeout=_TIMEOUT)
     # A comparison of the states can append an entry at any time.
     if index < applied:
         raise CheckFailed(f"{source} is idle, but its snapshot ends at {index}")
@@ -201,7 +201,7 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     term = leader.runtime.state.term
     context.cluster.network.cut(leader.name, voter.name)
     try:
-        await leader.raft.transfer_leader(voter.id, timeout=_TRANSFER_TIMEOUT)
+        await leader.raft.admin.transfer_leader(voter.id, timeout=_TRANSFER_TIMEOUT)
     except DeadlineExceeded:
         raise  # the leader must abort the transfer earlier
     except OutcomeUnknown:

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, contextmanager
 from random import Random
 from typing import TypeVar
 
-from raftify.client.membership import MembershipChanges
+from raftify import Raft, RaftServiceClient
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import NodeStopped, PendingConfChange, RaftifyError, Rejected
 from raftify.peers import ClusterJoinTicket, InitialRole, Membership, Peer, Peers
@@ -121,7 +121,7 @@ class MembershipNemesis(Actor):
         return self.context.pick_node(self.random)
 
     @asynccontextmanager
-    async def _connect(self) -> AsyncIterator[MembershipChanges]:
+    async def _connect(self) -> AsyncIterator[Raft | RaftServiceClient]:
         """Return a random node or an external client, which have the same methods."""
         if self.random.random() < 0.6:
             yield self._node().raft
@@ -207,7 +207,7 @@ class MembershipNemesis(Actor):
         async with self._connect() as changes:
             membership = await changes.add_peers(Peers(peers), timeout=_TIMEOUT)
             if random.random() < 0.5:
-                await changes.wait_for_member(peers[0].node_id, timeout=_TIMEOUT)
+                await changes.admin.wait_for_member(peers[0].node_id, timeout=_TIMEOUT)
         for peer in peers:
             self._check_added(membership, peer)
 
@@ -364,11 +364,11 @@ class MembershipNemesis(Actor):
             return
         await sleep_until_end(self.context, self.random.uniform(0, 5))
         async with self._connect() as changes:
-            await changes.leave_joint(timeout=_TIMEOUT)
+            await changes.admin.leave_joint(timeout=_TIMEOUT)
 
     async def _raise_feature_level(self) -> None:
         async with self._connect() as changes:
-            await changes.raise_feature_level(timeout=_TIMEOUT)
+            await changes.admin.raise_feature_level(timeout=_TIMEOUT)
 
     async def _change_address_while_down(self) -> None:
         self._check_capacity(1)
@@ -426,7 +426,7 @@ class MembershipNemesis(Actor):
             await asyncio.sleep(0.5)
             return False
         if conf_state.voters_outgoing:
-            await leader.raft.leave_joint(timeout=_TIMEOUT)
+            await leader.raft.admin.leave_joint(timeout=_TIMEOUT)
             return False
         for machine in context.all_machines():
             if machine.disk_lost:
@@ -549,7 +549,7 @@ async def change_address_while_down(context: RunContext, random: Random) -> None
     node.crash()
     try:
         new_leader = await context.cluster.join(leader)
-        await new_leader.raft.transfer_leader(new_leader.id, timeout=_TIMEOUT)
+        await new_leader.raft.admin.transfer_leader(new_leader.id, timeout=_TIMEOUT)
         removed = min({leader.id, *(other.id for other in others)} - {node.id})
         await remove_by(context, new_leader, removed)
         destroy_machine(context, removed)

@@ -41,7 +41,9 @@ async def transfer_leader(context: RunContext, random: Random) -> None:
     """Transfer leadership to a random node, or to the node that the leader selects."""
     node = context.pick_node(random)
     target = random.choice([None, None, *context.cluster.nodes])
-    _check_transfer(context, target, await node.raft.transfer_leader(target, timeout=_TIMEOUT))
+    _check_transfer(
+        context, target, await node.raft.admin.transfer_leader(target, timeout=_TIMEOUT)
+    )
 
 
 def _check_transfer(context: RunContext, target: int | None, leader_id: int) -> None:
@@ -54,9 +56,9 @@ def _check_transfer(context: RunContext, target: int | None, leader_id: int) -> 
 async def make_snapshot(context: RunContext, random: Random) -> None:
     """Create a snapshot, and compact the log in half of the cases."""
     node = context.pick_node(random)
-    index = await node.raft.make_snapshot(timeout=_TIMEOUT)
+    index = await node.raft.admin.make_snapshot(timeout=_TIMEOUT)
     if random.random() < 0.5:
-        await node.raft.purge_log(index, timeout=_TIMEOUT)
+        await node.raft.admin.purge_log(index, timeout=_TIMEOUT)
 
 
 async def request_snapshot(context: RunContext, random: Random) -> None:
@@ -71,13 +73,13 @@ async def request_snapshot(context: RunContext, random: Random) -> None:
 async def campaign(context: RunContext, random: Random) -> None:
     """Let a node campaign although there may be a leader."""
     node = context.pick_node(random)
-    await node.raft.campaign(timeout=_TIMEOUT)
+    await node.raft.admin.campaign(timeout=_TIMEOUT)
 
 
 async def step_down(context: RunContext, _random: Random) -> None:
     """Let the leader step down."""
     node = context.require_leader()
-    await node.raft.step_down(timeout=_TIMEOUT)
+    await node.raft.admin.step_down(timeout=_TIMEOUT)
 
 
 async def ping(context: RunContext, _random: Random) -> None:
@@ -125,7 +127,10 @@ async def propose_many(
 async def disable_timers(context: RunContext, random: Random) -> None:
     """Disable ticks, heartbeats or elections of a node for some time."""
     node = context.pick_node(random)
-    runtime_config, name = node.raft.runtime_config, random.choice(["tick", "heartbeat", "elect"])
+    runtime_config, name = (
+        node.raft.admin.runtime_config,
+        random.choice(["tick", "heartbeat", "elect"]),
+    )
     setattr(runtime_config, name, False)
     await sleep_until_end(context, random.uniform(0.1, 5))
     setattr(runtime_config, name, True)
@@ -260,18 +265,18 @@ async def inspection_by_client(context: RunContext, random: Random) -> None:
         view = await client.get_cluster_view()
         if view.cluster_id != context.cluster.config.cluster_id:
             context.fail(f"get_cluster_view returned another cluster: {view}")
-        metrics, state = await client.metrics(), await client.inspect()
+        metrics, state = await client.metrics(), await client.admin.inspect()
         if {metrics.node_id, state.node_id} - {node_id, node.id}:
             context.fail(f"{node} returned the ids {metrics.node_id} and {state.node_id}")
         type(node.machine).decode(await client.read_state())
-        await client.make_snapshot()
+        await client.admin.make_snapshot()
 
 
 async def transfer_leader_by_client(context: RunContext, random: Random) -> None:
     """Transfer leadership by a client."""
     async with _connect(context) as client:
         target = random.choice([None, *context.cluster.nodes])
-        _check_transfer(context, target, await client.transfer_leader(target))
+        _check_transfer(context, target, await client.admin.transfer_leader(target))
 
 
 async def block_machine(context: RunContext, random: Random) -> None:
@@ -279,7 +284,9 @@ async def block_machine(context: RunContext, random: Random) -> None:
     unblock = random.random() < 0.5
     async with _connect(context) as client:
         changes = client if random.random() < 0.5 else context.pick_node(random).raft
-        membership = await changes.block_machines(["other"], unblock=unblock, timeout=_TIMEOUT)
+        membership = await changes.admin.block_machines(
+            ["other"], unblock=unblock, timeout=_TIMEOUT
+        )
     if ("other" in membership.blocked_names) == unblock:
         context.fail(f"block_machines(unblock={unblock}) returned {membership.blocked_names}")
 

@@ -122,7 +122,7 @@ class Operator(Actor):
     async def _end(self, node: SimulatedNode) -> None:
         """End the process of `node`, perhaps after a snapshot. The supervisor starts the next."""
         if node.running and not node.paused and self._random.random() < 0.3:
-            await node.raft.make_snapshot()
+            await node.raft.admin.make_snapshot()
         if self._random.random() < 0.5:
             node.crash()
         else:

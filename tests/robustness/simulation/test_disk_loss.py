@@ -43,9 +43,9 @@ def lose_disk(seed: int, *, without_store_ids: int = 0) -> RunContext:
         node = next(node for node in cluster.running() if not node.leads)
         others = [other for other in cluster.running() if other is not node]
         # As leader and follower, the node exchanges messages with all other voters.
-        await node.raft.transfer_leader(node.id)
+        await node.raft.admin.transfer_leader(node.id)
         for other in others[:2]:
-            await other.raft.transfer_leader(other.id)
+            await other.raft.admin.transfer_leader(other.id)
         for other in others[:without_store_ids]:
             other.runtime.storage._store_ids.clear()  # type: ignore[attr-defined]
         context.machine_of(node).disk_lost = True

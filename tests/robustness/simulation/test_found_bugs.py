@@ -124,7 +124,7 @@ async def test_node_with_wrong_address_finds_leader_that_joined_later(
     await cluster.wait_applied()
     away.crash()
     joined = await cluster.join()
-    await joined.raft.transfer_leader(joined.id, timeout=10)
+    await joined.raft.admin.transfer_leader(joined.id, timeout=10)
     async with cluster.client() as client:
         await client.set_peers({away.id: f"{away.name}:9"})
     away.start()
@@ -144,7 +144,7 @@ async def test_two_nodes_with_new_addresses_find_each_other(cluster: SimulatedCl
     first.start(address=f"{first.name}:7001")
     while not first.raft.is_leader():
         with suppress(RaftifyError):  # there may be no leader yet, or it may not be ready
-            await third.raft.transfer_leader(first.id, timeout=5)
+            await third.raft.admin.transfer_leader(first.id, timeout=5)
         await asyncio.sleep(1)
     # Only the third node receives the new address of the first one.
     await first.raft.propose(b'[1, ["put", "x", 1]]')
@@ -172,7 +172,7 @@ async def test_learner_with_new_address_connects_to_leader_that_joined_later(
     await first.raft.add_learner(learner.id, learner.address)
     learner.crash()
     second = await cluster.join()
-    await second.raft.transfer_leader(second.id, timeout=10)
+    await second.raft.admin.transfer_leader(second.id, timeout=10)
     await second.raft.change_config(add_learners=[first.id], timeout=10)
     learner.start(address=f"{learner.name}:7001")
     await cluster.converge()
@@ -256,8 +256,8 @@ def test_stop_callback_of_leader_task_is_always_completed(how: str) -> None:
             closing = [asyncio.create_task(node.call(lambda _: task.close())) for _ in range(2)]
             await asyncio.gather(*closing)
         elif how == "step down":
-            node.raft.runtime_config.elect = False
-            await node.raft.step_down()
+            node.raft.admin.runtime_config.elect = False
+            await node.raft.admin.step_down()
             await asyncio.sleep(0.15)
         await node.stop()
         assert events == ["cleaned up", "stop", "stopped"]

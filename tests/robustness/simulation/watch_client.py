@@ -205,7 +205,7 @@ class WatchClient(Actor):
         """Check the methods that return the state of a node. They must work in every state."""
         context, raft = self.context, node.raft
         try:
-            report = raft.inspect(decoder=bytes.hex)
+            report = raft.admin.inspect(decoder=bytes.hex)
             raft.get_peers()
         except ConfigError as error:
             context.fail(f"{node} cannot be inspected", error)

@@ -28,7 +28,7 @@ async def test_compaction_restart_and_joining_with_rocksdb(tmp_path: Path) -> No
         first_node = await cluster.grow_to(2)
         for number in range(30):
             await first_node.raft.propose(b"entry %d" % number)
-        await first_node.raft.make_snapshot()
+        await first_node.raft.admin.make_snapshot()
         assert first_node.raft.metrics().compacted_index > 20
         late = await cluster.join(first_node)
         await late.applied(first_node.raft.metrics().applied)

@@ -40,7 +40,7 @@ def crash_at(point: int, schedule: Schedule, *, leads: bool, seed: int = 0) -> b
                 await leader.raft.propose(f"e{number}".encode(), timeout=1)
                 acknowledged.append(f"e{number}")
                 if number == 1:
-                    await victim.raft.make_snapshot(timeout=1)
+                    await victim.raft.admin.make_snapshot(timeout=1)
         crashed.append(not victim.running)
         victim.cancel_crash()
         if not victim.running:

@@ -356,7 +356,7 @@ def test_a_missing_must_sync_is_detected(what: str, monkeypatch: pytest.MonkeyPa
         await cluster.start(1)
         leader = await cluster.leader()
         await leader.raft.propose(b"x")
-        await leader.raft.purge_log(await leader.raft.make_snapshot())
+        await leader.raft.admin.purge_log(await leader.raft.admin.make_snapshot())
         await cluster.join()
         await cluster.converge(5)
 

@@ -116,7 +116,7 @@ def test_events_contain_a_fingerprint_of_their_content() -> None:
             (node,) = await cluster.start(1)
             async with cluster.client() as client:
                 await client.propose(content)
-            await node.raft.make_snapshot()
+            await node.raft.admin.make_snapshot()
 
         trace = Trace()
         simulate(scenario, machine=Constant, trace=trace)
@@ -138,7 +138,7 @@ def test_debug_output_is_deterministic() -> None:
     async def scenario(cluster: SimulatedCluster[Constant]) -> None:
         await cluster.start(1)
         async with cluster.client() as client:
-            await client.inspect()
+            await client.admin.inspect()
 
     first, again = (simulate(scenario, machine=machine).trace.digest() for _ in range(2))
     assert first == again

@@ -52,7 +52,7 @@ async def test_bootstrap_and_join_need_only_the_secret(caplog: pytest.LogCapture
             await raft.join_cluster([ticket])
             assert await raft.propose(b"entry") == b"entry:1"
             assert not [each for each in caplog.records if each.levelname == "WARNING"]
-            await client.block_machines(["Any Name"])
+            await client.admin.block_machines(["Any Name"])
             assert "only a new secret excludes" in caplog.text
 
 
@@ -167,7 +167,7 @@ async def test_the_secret_changes_in_three_steps_without_downtime(tmp_path: Path
         # This client trusts the nodes, so they must reject it themselves.
         async with create_client(addresses, secret=[OLD, NEW]) as client:
             with pytest.raises(PeerUnreachable, match="may not have the first secret"):
-                await client.inspect()
+                await client.admin.inspect()
 
 
 async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path) -> None:
@@ -178,7 +178,7 @@ async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path)
     async with LocalCluster(tmp_path, secret=OLD) as cluster:
         leader, follower = await cluster.leader_and_follower()
         async with client_with("read-only") as client:
-            await client.inspect()
+            await client.admin.inspect()
             advice = "role read-only, but this call .* with `--role client` or `--role admin`"
             with pytest.raises(PermissionDenied, match=advice):
                 await client.propose(b"entry")
@@ -232,7 +232,7 @@ async def test_no_name_makes_a_client_a_server_or_an_administrator(
     try:
         async with create_client(false, secret=OLD) as client:
             with pytest.raises(CertificateRejected):
-                await client.inspect()
+                await client.admin.inspect()
     finally:
         await server.stop(None)
     async with (

@@ -41,7 +41,7 @@ async def test_a_cluster_with_mutual_tls(tmp_path: Path, authority: Authority) -
         first_node = await cluster.bootstrap()
         for number in range(20):
             await first_node.raft.propose(f"e{number}".encode())
-        await first_node.raft.make_snapshot()
+        await first_node.raft.admin.make_snapshot()
         second = await cluster.join(first_node)
         third = await cluster.join(first_node)
         await third.raft.propose(b"forwarded")
@@ -52,7 +52,7 @@ async def test_a_cluster_with_mutual_tls(tmp_path: Path, authority: Authority) -
         assert second.machine.restored == third.machine.restored == 1
         assert sorted(third.raft.get_peers()) == [1, 2, 3]
 
-        await first_node.raft.transfer_leader(2)
+        await first_node.raft.admin.transfer_leader(2)
         await cluster.stop(first_node)
         first_node = cluster.restart(first_node)
         await second.raft.propose(b"after the restart")
@@ -112,7 +112,7 @@ async def test_admin_names_restrict_membership_changes(
             with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
                 await client.change_membership({1, 2})
             with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
-                await client.transfer_leader(2)
+                await client.admin.transfer_leader(2)
         assert len(first_node.raft.get_peers()) == 3
         # A follower forwards the changes to the leader.
         await cluster.nodes[2].raft.change_membership({1, 2, 3})

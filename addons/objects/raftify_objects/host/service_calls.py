@@ -111,7 +111,7 @@ class Leadership:
         await self._state.wait_forever_until(lambda: not self.is_transferring)
 
     async def transfer(self, among: Collection[int]) -> None:
-        """Try once to transfer leadership to the best voter in `among`; see `Raft.transfer_leader`.
+        """Try once to transfer leadership to the best voter in `among`.
 
         A failure is ignored, and the next call prefers another voter. The call has no effect after
         the end of `term`. If it is cancelled, the transfer may still happen.

@@ -156,10 +156,10 @@ async def test_the_time_never_goes_back(members: Members) -> None:
     vars(first.runtime)["wall_clock_offset"] = 20
     time, _, revision = await members.call(third, Bank.clocks)
     assert time.year == 2030
-    await second.raft.make_snapshot()
+    await second.raft.admin.make_snapshot()
     await members.restart(second)
     await second.raft.ready()
-    await first.raft.transfer_leader(second.id)
+    await first.raft.admin.transfer_leader(second.id)
     assert (await members.call(third, Bank.clocks))[::2] == (time, revision + 1)
     await asyncio.sleep(30)
     assert 10 < ((await members.call(third, Bank.clocks))[0] - time) / timedelta(seconds=1) < 15

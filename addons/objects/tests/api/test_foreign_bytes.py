@@ -173,7 +173,7 @@ def forged_backup(snapshot: bytes) -> bytes:
     async def scenario(cluster: SimulatedCluster[AbstractStateMachine]) -> None:
         await cluster.start(1)
         node = await cluster.leader()
-        await node.call(lambda raft: raft.make_snapshot())
+        await node.call(lambda raft: raft.admin.make_snapshot())
         files.append(await download(node))
         await node.stop()
 

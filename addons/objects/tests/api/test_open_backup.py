@@ -89,7 +89,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
         (node,) = await members.roles()
         await members.call(node, Shop.add, "ann", 0, ORDERS // 2)
         await members.call(node, Shop.add, "ann", ORDERS // 2, ORDERS - 2)
-        await node.call(lambda raft: raft.make_snapshot())
+        await node.call(lambda raft: raft.admin.make_snapshot())
         now = await members.call(node, Shop.add, "bob", ORDERS - 2, ORDERS)
         path.with_suffix(".time").write_text(now.isoformat())
         path.write_bytes(await download(node))
@@ -233,7 +233,7 @@ def test_a_state_machine_is_refused(tmp_path: Path, content: str) -> None:
         else:
             await node.call(lambda raft: raft.propose(b"1"))
         if content == "snapshot":
-            await node.call(lambda raft: raft.make_snapshot())
+            await node.call(lambda raft: raft.admin.make_snapshot())
         (tmp_path / "backup").write_bytes(await download(node))
 
     simulate(make, machine=Tally)

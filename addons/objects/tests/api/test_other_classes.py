@@ -126,7 +126,7 @@ async def test_only_a_renamed_class_can_use_the_data(members: Members) -> None:
     await members.restart(node, Cache)
     await members.cluster.converge()
     await check_refusals(members.callers[node])
-    (problem,) = node.raft.inspect().problems
+    (problem,) = node.raft.admin.inspect().problems
     assert '@StoredAs("Sessions")' in problem.text
     caller = SimulatedClient(Cache, members.cluster)
     async with caller.client:
@@ -146,7 +146,7 @@ async def test_a_member_of_another_class_sends_no_command(members: Members) -> N
     await members.restart(other, Cache)
     other.apply_latency = 0.5  # it makes its call before it has applied the stored shape
     await check_refusals(members.callers[other])
-    await other.call(lambda raft: raft.transfer_leader(other.id))
+    await other.call(lambda raft: raft.admin.transfer_leader(other.id))
     await members.call(leader, Sessions.add)
     assert await members.read(leader, Sessions.count) == 1
 

@@ -38,7 +38,7 @@ def hold(node: SimulatedNode[Any], method: str) -> asyncio.Event:
 async def test_a_node_that_loads_its_data_says_so(members: Members, method: str) -> None:
     leader, node, _ = await members.roles()
     await members.call(node, Bank.deposit, "ann")
-    await node.call(lambda raft: raft.make_snapshot())
+    await node.call(lambda raft: raft.admin.make_snapshot())
     await members.call(node, Bank.deposit, "bob")
     await members.call(leader, Bank.deposit, "bob")
     await members.cluster.converge()

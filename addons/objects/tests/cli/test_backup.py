@@ -72,7 +72,7 @@ async def test_restore_of_a_class_says_that_the_jobs_are_paused(
     async with Node(Bank, address=address, cluster=address, data_dir=tmp_path / "old") as node:
         await node.call(Bank.deposit, "ann", 5)
         if has_snapshot:
-            await node.raft.make_snapshot()
+            await node.raft.admin.make_snapshot()
         await cli.run_json("backup", address, saved)
     options = f"--data-dir={tmp_path / 'new'}", f"--address={address}", "--after-term=9"
     code, out, _ = await cli.run("restore", saved, *options)

@@ -252,7 +252,7 @@ async def test_only_an_administrator_sees_the_arguments_and_errors_of_jobs(
                     with pytest.raises(PermissionDenied):
                         await ClientCalls(client).request(forbidden)
                 page = await client.query(request)
-                status = repr((await client.inspect(), await client.get_cluster_view()))
+                status = repr((await client.admin.inspect(), await client.get_cluster_view()))
             assert b"mail-0" in page
             assert stored.effect_call not in page
             assert b"ConnectionError" not in page + status.encode()

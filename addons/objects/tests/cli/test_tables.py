@@ -60,7 +60,7 @@ async def running(data: Path) -> AsyncIterator[str]:
     address, config = free_address(), Config(tick_interval=0.01, snapshot_keep_entries=0)
     async with Node(Theatre, address=address, cluster=address, data_dir=data, config=config) as n:
         await n.call(Theatre.book, "x", 1, "eve")
-        await n.raft.make_snapshot()
+        await n.raft.admin.make_snapshot()
         await n.call(Theatre.close)
         await n.call(Theatre.book, "a", 3, "ann")
         await n.call(Theatre.book, "b", 1200, "bob")

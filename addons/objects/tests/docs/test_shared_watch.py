@@ -80,7 +80,7 @@ async def test_browsers_connect_again_after_lost_changes(
         (node,) = await members.roles()
         members.cluster.network.isolate(node.name)
         await members.call(node, Theater.reserve, 1, "ann")
-        await node.call(lambda raft: raft.make_snapshot())
+        await node.call(lambda raft: raft.admin.make_snapshot())
         await members.restart(node)
         members.cluster.network.heal()
         assert await anext(browser, None) is None

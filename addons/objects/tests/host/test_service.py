@@ -311,7 +311,7 @@ async def test_the_program_sees_a_transfer_and_its_end(cluster: SimulatedCluster
     raft, other = (await cluster.leader()).raft, await follower(cluster)
     leadership = calls_of(raft).leadership(raft.metrics().term)
     cluster.network.isolate(other.name)
-    transfer = asyncio.create_task(raft.transfer_leader(other.raft.get_id()))
+    transfer = asyncio.create_task(raft.admin.transfer_leader(other.raft.get_id()))
     await raft.wait().until(lambda _: leadership.is_transferring)
     await leadership.wait_until_not_transferring()
     assert await leadership.append(b"a") == b"1"

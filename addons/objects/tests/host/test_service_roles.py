@@ -140,7 +140,7 @@ async def test_a_session_belongs_to_the_name_in_the_certificate(tmp_path: Path, 
         await own.propose(call)
         session = own._id
         for member in rafts:
-            await raft.transfer_leader(member.get_id())
+            await raft.admin.transfer_leader(member.get_id())
             await own.propose(call)
         assert own._id == session
         with pytest.raises(SessionExpired):

@@ -139,7 +139,7 @@ async def test_the_end_of_a_leadership_cancels_a_coroutine(members: Members) -> 
     cluster = members.cluster
     await start(members, wait_a_while, 10)
     await cluster.until(lambda: len(begun) == 1)
-    await (await cluster.leader()).call(lambda raft: raft.transfer_leader())
+    await (await cluster.leader()).call(lambda raft: raft.admin.transfer_leader())
     await cluster.until(lambda: len(begun) == 2)
     assert len(cancelled) == 1
     await (await cluster.leader()).stop(handover=False)

@@ -132,7 +132,7 @@ async def interrupt(members: Members, how: str) -> None:
     cluster = members.cluster
     leader = await cluster.leader()
     if how == "transfer":
-        await leader.call(lambda raft: raft.transfer_leader())
+        await leader.call(lambda raft: raft.admin.transfer_leader())
     elif how == "stop":
         await members.restart(leader)
     elif how == "election":

@@ -220,7 +220,7 @@ async def test_members_that_start_with_paused_jobs_run_none_until_they_are_resum
     assert not effect_runs
     await operate(members, Operate("resume"))
     # The other members have the option, too. It must not pause the jobs again when they lead.
-    await leader.call(lambda raft: raft.transfer_leader())
+    await leader.call(lambda raft: raft.admin.transfer_leader())
     effect_runs.clear()
     await members.call(await members.cluster.leader(), Mill.plan_effect)
     await asyncio.sleep(3)

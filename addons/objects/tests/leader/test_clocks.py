@@ -184,7 +184,7 @@ async def test_a_member_that_starts_with_a_wrong_clock_waits_for_the_majority(
     set_wall_clock(wrong, error)
     read = asyncio.create_task(members.read(wrong, Site.look))
     await wrong.raft.ready()
-    await leader.raft.transfer_leader(wrong.id)
+    await leader.raft.admin.transfer_leader(wrong.id)
     assert calls_of(wrong.raft).majority_clock() is None
     for now, _ in await members.call(wrong, Site.stamp), await read:
         assert start < now < start + 5

@@ -84,7 +84,9 @@ async def test_a_deposed_leader_runs_no_query(
     members: Members, account: str, expected: int
 ) -> None:
     async with distant_followers(members) as scene:
-        scene.leader.raft.runtime_config.tick = False  # it does not notice that it has no quorum
+        scene.leader.raft.admin.runtime_config.tick = (
+            False  # it does not notice that it has no quorum
+        )
         scene.cut_off_leader()
         await members.call(scene.followers[0], Bank.deposit, account)
         method = members.callers[scene.leader]._definition.queries["balance"]
@@ -93,7 +95,7 @@ async def test_a_deposed_leader_runs_no_query(
         read = asyncio.create_task(scene.leader.call(lambda _: api.query(data, timeout=30)))
         await asyncio.sleep(1)
         assert (scene.started, read.done()) == ([], False)
-        scene.leader.raft.runtime_config.tick = True
+        scene.leader.raft.admin.runtime_config.tick = True
         with pytest.raises(NotLeader):
             await read
         assert await scene.read(account) == expected
@@ -104,13 +106,13 @@ async def test_a_deposed_leader_runs_no_query(
 async def test_a_query_waits_for_the_index_of_the_next_leader(members: Members) -> None:
     """The node's own read continues with the next leader, which has a newer state."""
     async with distant_followers(members) as scene:
-        scene.leader.raft.runtime_config.tick = False
+        scene.leader.raft.admin.runtime_config.tick = False
         scene.cut_off_leader()
         await members.call(scene.followers[0], Bank.deposit, "a")
         read = asyncio.create_task(members.read(scene.leader, Bank.balance, "a"))
         await asyncio.sleep(0.5)
         assert not scene.started
-        scene.leader.raft.runtime_config.tick = True
+        scene.leader.raft.admin.runtime_config.tick = True
         members.cluster.heal()
         assert (await read, len(scene.started)) == (2, 1)
 

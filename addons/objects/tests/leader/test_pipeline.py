@@ -103,7 +103,7 @@ async def test_a_command_that_blocks_a_former_leader_does_not_reach_the_next_one
     await members.cluster.until(lambda: bool(RUNS))
     waiting = asyncio.create_task(members.call(follower, Ledger.deposit, 1))
     await asyncio.sleep(0.2)
-    await leader.raft.transfer_leader()
+    await leader.raft.admin.transfer_leader()
     assert await asyncio.wait_for(waiting, 0.5) == 1
     with pytest.raises(DeadlineExceeded) if is_stuck else nullcontext():
         await work
@@ -136,7 +136,7 @@ async def test_the_executor_pauses_during_a_transfer(members: Members, succeeds:
     work = asyncio.create_task(members.call(leader, Ledger.work, 0.1))
     await members.cluster.until(lambda: bool(RUNS))
     target.pause()
-    transfer = asyncio.create_task(leader.raft.transfer_leader(target.id, timeout=0.6))
+    transfer = asyncio.create_task(leader.raft.admin.transfer_leader(target.id, timeout=0.6))
     await asyncio.sleep(0.2)  # the log has refused the entry of `work`
     deposit = asyncio.create_task(members.call(leader, Ledger.deposit, 1))
     await asyncio.sleep(0.2)

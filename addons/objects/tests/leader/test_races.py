@@ -55,13 +55,13 @@ def next_entry(replica: Replica, changes: Changes) -> bytes:
 @replicated(Ledger)
 async def test_a_deposed_leader_returns_no_exception(members: Members) -> None:
     old, other, _ = await roles_with_sessions(members)
-    old.raft.runtime_config.tick = False  # it does not notice that it has no quorum
+    old.raft.admin.runtime_config.tick = False  # it does not notice that it has no quorum
     members.cluster.network.isolate(old.name)
     assert await members.call(other, Ledger.deposit, 100) == 100
     withdrawal = asyncio.create_task(members.call(old, Ledger.withdraw, 30))
     await asyncio.sleep(1)
     assert (RUNS.count("withdraw"), old.leads, withdrawal.done()) == (1, True, False)
-    old.raft.runtime_config.tick = True
+    old.raft.admin.runtime_config.tick = True
     members.cluster.heal()
     assert await withdrawal == await balance(members) == 70
 
@@ -183,7 +183,7 @@ async def test_the_log_refuses_an_entry_and_accepts_the_next_one(
         t2.future.set_exception(Overloaded("refused"))
     else:
         members.cluster.network.isolate(absent.name)
-        transfer = asyncio.create_task(leader.raft.transfer_leader(absent.id, timeout=0.5))
+        transfer = asyncio.create_task(leader.raft.admin.transfer_leader(absent.id, timeout=0.5))
         await members.cluster.until(lambda: calls_of(leader.raft).leadership(1).is_transferring)
         t2.release()
         with suppress(RaftifyError):
@@ -262,7 +262,7 @@ async def test_a_result_survives_the_restart_of_all_members(members: Members, so
     await members.call(nodes[0], Ledger.deposit, 100)  # a second execution would now succeed
     token = await members.agreed(lambda ledger: ledger.token)
     for node in nodes if source == "snapshot" else ():
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     for node in nodes:
         node.crash()
     for node in nodes:

@@ -126,7 +126,7 @@ async def install(members: Members, kind: type[State], *nodes: SimulatedNode[Any
 
 
 async def elect(members: Members, node: SimulatedNode[Any]) -> None:
-    await node.call(lambda raft: raft.transfer_leader(node.id))
+    await node.call(lambda raft: raft.admin.transfer_leader(node.id))
 
 
 def name_of(kind: type[State]) -> str:
@@ -293,7 +293,7 @@ async def test_a_new_argument_waits_for_the_switch_and_old_members_refuse_reads(
     await install(members, V1, a)
     # A rollout would stop the next machine if the first report after the start had no problem.
     await a.raft.read_index()
-    assert [problem.kind for problem in a.raft.inspect().problems] == ["shape"]
+    assert [problem.kind for problem in a.raft.admin.inspect().problems] == ["shape"]
     with pytest.raises(QueryFailed, match="the data has version 2"):
         await members.read(a, V1.show, "ann")
     assert await deposit(members, a) == 2

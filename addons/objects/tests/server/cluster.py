@@ -73,7 +73,7 @@ class ThreeProcesses(Generic[L]):
 
     async def elect(self, i: int) -> None:
         if await self.leader() != i:
-            await self.client.raft.transfer_leader(self.ids[i], timeout=TIMEOUT)
+            await self.client.raft.admin.transfer_leader(self.ids[i], timeout=TIMEOUT)
         assert await self.leader() == i
 
     async def wait_for_voters(self) -> None:

@@ -72,7 +72,7 @@ async def inject_faults(cluster: ThreeProcesses[Ledger], transfers: Transfers) -
         await transfers.continue_for(300)
     with pytest.raises(CommandFailed, match="time limit"):
         await cluster.client.call(Ledger.hold_gil)
-    await cluster.client.raft.make_snapshot()
+    await cluster.client.raft.admin.make_snapshot()
     await transfers.continue_for(300)
 
 

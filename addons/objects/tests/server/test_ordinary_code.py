@@ -108,7 +108,7 @@ async def test_a_subclass_fails_at_once_and_not_in_a_snapshot_or_join(cluster: C
     with pytest.raises(CommandFailed, match=r"Shop\.items.*Gift"):
         await cluster.client.call(Shop.stock, "cup", is_gift=True)
     leader = await cluster.leader()
-    await cluster.clients[leader].raft.make_snapshot()
+    await cluster.clients[leader].raft.admin.make_snapshot()
     wiped = (leader + 1) % len(MEMBERS)
     await cluster.kill(wiped)
     shutil.rmtree(cluster.directories[wiped])

@@ -73,8 +73,8 @@ async def check_stale_leader(members: Members, has_bad_snapshot: bool) -> None:
     leader, stale, *_ = await members.roles()
     await lose_a_write(members, stale)
     if has_bad_snapshot:
-        await stale.raft.make_snapshot()
-    await leader.raft.transfer_leader(stale.id)
+        await stale.raft.admin.make_snapshot()
+    await leader.raft.admin.transfer_leader(stale.id)
     reader = members.callers[stale].with_options(timeout=60)
     assert await reader.run(lambda _: reader.read(Bank.balance, "a")) == 2
     assert [await deposit(members, leader) for _ in range(3)] == [3, 4, 5]
@@ -108,7 +108,7 @@ async def test_a_leader_whose_rebuild_has_lost_a_write_serves_nothing(members: M
     leader, other, _ = await members.roles()
     vars(leader.runtime.transfer)["transfer_unless_recent"] = lambda **_: asyncio.sleep(0)
     await lose_a_write(members, leader)
-    await leader.raft.make_snapshot()
+    await leader.raft.admin.make_snapshot()
     leader.machine.damage = "a test"
     await members.cluster.until(lambda: leader.machine.is_usable)
     assert await members.read(leader, Bank.balance, "a") == 2
@@ -157,7 +157,7 @@ async def test_a_follower_that_has_loaded_an_old_state_answers_no_read_from_it(
     """No write and no periodic comparison follows, so only the read can find the difference."""
     leader, stale, third = await members.roles()
     await lose_a_write(members, stale)
-    await stale.raft.make_snapshot()
+    await stale.raft.admin.make_snapshot()
     if load == "restart":
         await members.restart(stale)
     else:
@@ -187,7 +187,7 @@ async def test_a_restarted_follower_asks_once_and_needs_no_entry_and_no_third_me
     leader, restarted, third = await members.roles()
     await deposit(members, leader)
     await asyncio.sleep(2)  # virtual time, for the leader's first comparison
-    await restarted.raft.make_snapshot()
+    await restarted.raft.admin.make_snapshot()
     api = leader.runtime.api
     asked = AsyncMock(wraps=api.state_digest)
     api.state_digest = asked  # type: ignore[method-assign]
@@ -215,7 +215,7 @@ async def test_a_restarted_follower_does_not_dispute_a_leader_that_applies_slowl
         leader.call(lambda raft: calls_of(raft).leadership(raft.metrics().term).append(entry))
     )
     await members.cluster.until(lambda: restarted.machine.head.revision > revision)
-    await restarted.raft.make_snapshot()
+    await restarted.raft.admin.make_snapshot()
     await members.restart(restarted)
     reading = asyncio.create_task(members.read(restarted, Bank.balance, "a"))
     await asyncio.sleep(1)  # virtual time
@@ -244,7 +244,7 @@ async def test_a_slow_follower_does_not_delay_a_new_leader(members: Members) -> 
     await deposit(members, new)
     slow.stall(disk=False)
     start = members.cluster.now
-    await old.raft.transfer_leader(new.id)
+    await old.raft.admin.transfer_leader(new.id)
     assert await deposit(members, new) == 2
     assert members.cluster.now - start < 0.2
     slow.unstall()
@@ -257,11 +257,11 @@ async def test_a_stuck_follower_does_not_stop_the_only_other_member(members: Mem
     await members.cluster.converge()
     stuck.stall(disk=False)
     await deposit(members, new)
-    await old.raft.transfer_leader(new.id)
+    await old.raft.admin.transfer_leader(new.id)
     await old.stop()
     # While `old` counts as active, the stop of `new` could transfer the leadership to `stuck`.
     await members.cluster.until(lambda: new.runtime.context.activity.is_inactive(old.id))
-    stuck.raft.runtime_config.elect = False
+    stuck.raft.admin.runtime_config.elect = False
     await members.restart(new)
     assert await deposit(members, new) == 3
     stuck.unstall()
@@ -275,11 +275,11 @@ async def test_a_loaded_state_that_was_compared_does_not_wait_for_a_stuck_voter(
     first, loaded, third = await members.roles()
     await deposit(members, first)
     await members.cluster.converge()
-    await loaded.raft.make_snapshot()
+    await loaded.raft.admin.make_snapshot()
     await members.restart(loaded)
-    await first.raft.transfer_leader(third.id)
+    await first.raft.admin.transfer_leader(third.id)
     await asyncio.sleep(2)  # virtual time, for the comparison of the new leader
-    first.raft.runtime_config.elect = False
+    first.raft.admin.runtime_config.elect = False
     first.stall(disk=False)
     third.crash()
     assert await deposit(members, loaded) == 2
@@ -299,8 +299,8 @@ def test_a_leader_that_has_loaded_an_old_state_waits_for_a_slow_voter(
     async def run(members: Members) -> None:
         old, stale, slow = await members.roles()
         await lose_a_write(members, stale)
-        await stale.raft.make_snapshot()
-        slow.raft.runtime_config.elect = False
+        await stale.raft.admin.make_snapshot()
+        slow.raft.admin.runtime_config.elect = False
         slow.stall(disk=False)
         old.crash()
         if load == "restart":
@@ -312,7 +312,7 @@ def test_a_leader_that_has_loaded_an_old_state_waits_for_a_slow_voter(
         assert stale.leads
         assert not writing.done()
         assert reports_wait(stale)
-        slow.raft.runtime_config.elect = True
+        slow.raft.admin.runtime_config.elect = True
         slow.unstall()
         assert await writing == 3
         await wait_for_equal_records(members)
@@ -335,7 +335,7 @@ def test_a_wrong_value_of_a_new_leader_is_found_soon_and_not_copied(
         if running < size:
             await others[0].stop()
         change_a_value(wrong)
-        await leader.raft.transfer_leader(wrong.id)
+        await leader.raft.admin.transfer_leader(wrong.id)
         await wait_for_equal_records(members, timeout=10)
         assert await members.read(wrong, Bank.balance, "a") == 1
 
@@ -352,7 +352,7 @@ async def test_a_difference_that_a_rebuild_keeps_causes_only_one_rebuild(
     await asyncio.sleep(2)  # virtual time
     await absent.stop()
     change_a_value(wrong)
-    await wrong.raft.make_snapshot()
+    await wrong.raft.admin.make_snapshot()
     await asyncio.sleep(30)  # virtual time
     assert caplog.text.count("builds its state again; check the disk") == 2
     await members.restart(absent)
@@ -374,7 +374,7 @@ async def test_leader_changes_neither_prevent_nor_multiply_digests(
     monkeypatch.setattr(Replica, "start_digest", count)
     for _ in range(14):
         leader, other, _ = await members.roles()
-        await leader.raft.transfer_leader(other.id)
+        await leader.raft.admin.transfer_leader(other.id)
         await asyncio.sleep(1)  # virtual time
     assert [*counts.values()] == [2, 2, 2]
 
@@ -385,7 +385,7 @@ async def test_a_restart_does_not_forget_a_difference_without_a_majority(members
     await deposit(members, leader)
     await asyncio.sleep(2)  # virtual time
     change_a_value(wrong)
-    await wrong.raft.make_snapshot()
+    await wrong.raft.admin.make_snapshot()
     vars(leader.runtime.transfer)["transfer_unless_recent"] = lambda **_: asyncio.sleep(0)
     vars(leader.runtime._runner)["snapshot"] = lambda *_: asyncio.sleep(0)
     await members.cluster.until(lambda: wrong.machine.is_wrong)

@@ -93,7 +93,7 @@ async def test_a_clean_restart_restores_no_snapshot_and_reads_no_log(
     await members.create()
     await members.put(b"a")
     node = await follower(cluster)
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     await members.put(b"b")
     await members.put(b"c")
     await asyncio.sleep(2)  # virtual time, for the entries of the leader's first comparison
@@ -181,7 +181,7 @@ async def test_a_store_behind_the_saved_snapshot_is_rebuilt(
     old = node.machine
     await members.put(b"b")
     await asyncio.sleep(2)  # until the transport has dropped the message with this entry
-    await (await cluster.leader()).raft.make_snapshot()
+    await (await cluster.leader()).raft.admin.make_snapshot()
     assert await members.start(node)
     node.stall(disk=False)
     await cluster.until(lambda: node.storage.durable.snapshot_index > node.runtime.state.applied)
@@ -302,7 +302,7 @@ async def test_a_member_stops_if_its_records_and_its_snapshot_are_damaged(
         node = await cluster.bootstrap()
         replica = cast("Replica", node.machine)
         await write(cast("Raft[Replica]", node.raft), Changes({b"a": b"the value"}))
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
         if not is_running:
             await cluster.stop(node)
         for file in (file_of(replica), *node.log_dir.glob("snapshots/*.snapshot")):
@@ -323,7 +323,7 @@ async def test_a_member_that_resumes_replaces_a_damaged_snapshot(tmp_path: Path)
     async with LocalCluster(tmp_path, make) as cluster:
         node = await cluster.bootstrap()
         await write(cast("Raft[Replica]", node.raft), Changes({b"a": b"the value"}))
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
         await cluster.stop(node)
         [snapshot] = node.log_dir.glob("snapshots/*.snapshot")
         flip_bit(snapshot, b"the value")
@@ -350,7 +350,7 @@ async def test_a_leader_with_a_bad_record_hands_over_and_rebuilds_its_store(
     node = await cluster.leader()
     await members.put(b"a", b"the value")
     if has_snapshot:
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     await members.put(b"b")
     flip_bit(file_of(node.machine), b"the value")
     node.apply_latency = 2.0
@@ -371,10 +371,10 @@ async def test_no_snapshot_is_saved_with_a_bad_record(cluster: Cluster, tmp_path
     before = node.storage.durable.snapshot_index
     flip_bit(file_of(node.machine), b"the value")
     with pytest.raises(StateMachineError, match="wrong checksum"):
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
     assert node.storage.durable.snapshot_index == before
     await members.check()
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
 
 
 @simulated(0)
@@ -450,7 +450,7 @@ async def test_a_member_with_another_digest_installs_a_snapshot_of_the_majority(
     await members.put(b"a", b"new")
     node = [await cluster.leader(), await follower(cluster)][role]
     node.machine.records.write(Changes({b"a": b"old"}))  # a lost write has a valid checksum
-    await node.raft.make_snapshot()  # so its own snapshot cannot repair it
+    await node.raft.admin.make_snapshot()  # so its own snapshot cannot repair it
     node.apply_latency = 2.0
     await cluster.until(lambda: "differs from the majority" in problems(node.raft))
     assert not node.machine.is_usable
@@ -469,7 +469,7 @@ async def test_a_member_with_another_digest_remembers_it_and_sends_no_backup(
     await members.put(b"a", b"new")
     leader, node = await cluster.leader(), await follower(cluster)
     node.machine.records.write(Changes({b"a": b"old"}))
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     leader.runtime._runner.snapshot = lambda *_: asyncio.sleep(0)  # type: ignore[method-assign]
     await cluster.until(lambda: "differs from the majority" in problems(node.raft))
     with pytest.raises(Rejected, match="differs"):
@@ -497,7 +497,7 @@ async def test_a_rebuild_from_the_own_snapshot_does_not_end_a_difference(cluster
     await (await cluster.leader()).call(partial(write, changes=Changes({b"a": b"new"})))
     await cluster.wait_applied()
     node.machine.records.write(Changes({b"a": b"old"}))
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     condition = node.runtime._runner.condition
     condition.differ_from_leader()
     node.machine.damage = "a test"
@@ -537,7 +537,7 @@ async def test_a_leader_with_a_wrong_state_sends_no_snapshot(cluster: Cluster) -
     leader, behind = await cluster.leader(), await follower(cluster)
     await behind.stop()
     await leader.call(partial(write, changes=Changes({b"a": b"1"})))
-    await leader.raft.make_snapshot()
+    await leader.raft.admin.make_snapshot()
     leader.runtime._runner.condition.differ_from_leader()
     behind.start()
     await asyncio.sleep(4)  # virtual time
@@ -587,7 +587,7 @@ async def test_a_snapshot_is_due_when_the_log_is_larger_than_the_records(
     members = Members(cluster, tmp_path)
     [node] = await members.create(1)
     await members.put(b"large", bytes(1_000_000))
-    await node.raft.make_snapshot()
+    await node.raft.admin.make_snapshot()
     index = node.storage.durable.snapshot_index
     for _ in range(8):
         await members.put(b"small", bytes(100_000))
@@ -646,7 +646,7 @@ async def test_a_member_with_a_full_disk_skips_nothing(tmp_path: Path, installs:
                 expected[b"t%d" % number] = value = bytes(100_000)
                 await write(leader, Changes({b"t%d" % number: value}))
             if installs:
-                await leader.make_snapshot()
+                await leader.admin.make_snapshot()
                 node = cluster.restart(node)
             replica = cast("Replica", node.machine)
             await until(lambda: "until there is disk space" in problems(node.raft), 20)

@@ -123,7 +123,7 @@ async def test_an_upgrade_ends_although_the_leader_changes_again_and_again(
     while (shape := stored_shape(leader)).version == 1 or shape.moves:
         revision = leader.machine.head.revision
         await until_after(members, leader, revision)
-        await leader.call(lambda raft: raft.transfer_leader())
+        await leader.call(lambda raft: raft.admin.transfer_leader())
         leader = await members.cluster.leader()
         changes += 1
         assert changes < 50
@@ -177,7 +177,7 @@ async def test_the_console_does_not_show_the_key_in_a_refusal(
     await asyncio.sleep(1)
     (node,) = await members.roles()
     assert node.facade is not None
-    remote = AsyncMock(**{"inspect.return_value": node.facade.inspect()})
+    remote = AsyncMock(**{"inspect.return_value": node.facade.admin.inspect()})
     monkeypatch.setattr("raftify.monitoring.poller.connect", lambda *_: remote)
     async with ClusterPoller([node.address], members.cluster.config, timeout=1) as poller:
         assert "private" in str(await poller.status())
@@ -209,11 +209,11 @@ async def test_a_member_continues_an_upgrade_from_a_snapshot(members: Members, p
     await fill(members)
     await install(members, V3, 0.01)
     leader = await leader_in(members, phase)
-    await leader.call(lambda raft: raft.make_snapshot())
+    await leader.call(lambda raft: raft.admin.make_snapshot())
     _, follower, _ = await members.roles()
     follower.machine.damage = "a test"  # the rebuild begins with a snapshot
     await members.cluster.until(lambda: follower.machine.is_usable)
-    await leader.call(lambda raft: raft.transfer_leader(follower.id))
+    await leader.call(lambda raft: raft.admin.transfer_leader(follower.id))
     assert getattr(stored_shape(follower), phase)
     await note(members, timeout=30)
     assert await members.agreed(is_converted)
@@ -434,7 +434,7 @@ async def test_an_effect_of_the_old_leader_ends_after_the_upgrade(members: Membe
 
 async def data_status(members: Members) -> DataStatus:
     await members.cluster.converge()
-    reports = {node.id: node.facade.inspect() for node in members.callers if node.facade}
+    reports = {node.id: node.facade.admin.inspect() for node in members.callers if node.facade}
     data = DataStatus.of(reports, [*reports])
     assert data is not None
     return data

@@ -408,12 +408,12 @@ async def test_a_restarted_member_has_all_changes_or_says_so(
     assert await members.callers[second].run(lambda n: first_balances(n, revision, 2)) == [2, 3]
     await members.cluster.converge()
     for node in (leader, second):
-        await node.raft.make_snapshot()
+        await node.raft.admin.make_snapshot()
         await members.restart(node)
     with pytest.raises(ChangesLost):
         await members.callers[second].run(lambda node: first_balances(node, revision, 1))
     await members.cluster.converge()
-    await second.raft.transfer_leader(second.raft.get_id())
+    await second.raft.admin.transfer_leader(second.raft.get_id())
     client = SimulatedClient(Bank, members.cluster)
     assert await first_balances(client, revision, 2) == [2, 3]  # from the third member
     await client.client.close()

@@ -98,7 +98,7 @@ async def reports(bed: Testbed, names: Sequence[str]) -> list[NodeReport]:
     found = []
     for name in names:
         async with bed.client(bed.addresses[name]) as client:
-            found.append(await client.inspect())
+            found.append(await client.admin.inspect())
     return found
 
 

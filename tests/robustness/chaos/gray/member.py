@@ -54,7 +54,7 @@ class Commands:
         await self._raft.ready()
 
     async def slow_disk(self, seconds: float | None) -> None:
-        storage: Any = self._raft.storage()
+        storage: Any = self._raft._node.storage
         write = storage.write
 
         def write_slowly(batch: WriteBatch) -> None:

@@ -83,9 +83,9 @@ class QuietRun:
 
     async def _watch(self, address: str) -> None:
         async with self._bed.client(address) as client:
-            term = (await client.inspect()).term
+            term = (await client.admin.inspect()).term
             while True:
-                report = await client.inspect()
+                report = await client.admin.inspect()
                 if report.term != term:
                     self._fail(report.term, f"there was an election for term {report.term}")
                 for each in report.degraded:

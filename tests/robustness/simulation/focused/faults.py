@@ -80,7 +80,7 @@ async def restart_from_a_snapshot_of_a_busy_node(context: RunContext, random: Ra
     node.apply_latency = 0.05
     try:
         await propose_many(context, random, leader, random.uniform(0.01, 0.1))
-        await node.raft.make_snapshot(timeout=_TIMEOUT)
+        await node.raft.admin.make_snapshot(timeout=_TIMEOUT)
     finally:
         node.apply_latency = 0.0001
     node.crash()
@@ -89,11 +89,11 @@ async def restart_from_a_snapshot_of_a_busy_node(context: RunContext, random: Ra
 async def crash_during_a_snapshot(context: RunContext, random: Random) -> None:
     """Crash a node at one of the writes that replace its snapshot."""
     leader, node = context.require_leader(), context.pick_node(random)
-    await node.raft.make_snapshot(timeout=_TIMEOUT)
+    await node.raft.admin.make_snapshot(timeout=_TIMEOUT)
     await propose_many(context, random, leader, _TIMEOUT)
     node.crash_in_write(random.randint(0, 6), power_lost=random.random() < 0.5)
     with suppress(RaftifyError):
-        await node.raft.make_snapshot(timeout=_TIMEOUT)
+        await node.raft.admin.make_snapshot(timeout=_TIMEOUT)
 
 
 async def snapshot_for_a_slow_state_machine(context: RunContext, random: Random) -> None:
@@ -117,7 +117,7 @@ async def transfer_to_a_slow_state_machine(context: RunContext, random: Random) 
     node.apply_latency = 0.1
     try:
         await propose_many(context, random, leader, _TIMEOUT)
-        await leader.raft.transfer_leader(node.id, timeout=_TIMEOUT)
+        await leader.raft.admin.transfer_leader(node.id, timeout=_TIMEOUT)
         await asyncio.sleep(1)
     finally:
         node.apply_latency = 0.0001

@@ -43,7 +43,7 @@ async def run_node(setup: Setup) -> None:
         return await node.read(lambda archive: len(archive.documents))
 
     async def snapshot() -> None:
-        await node.raft.make_snapshot(timeout=600)
+        await node.raft.admin.make_snapshot(timeout=600)
 
     async with Node(
         Archive,

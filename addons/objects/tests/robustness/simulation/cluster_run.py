@@ -405,7 +405,7 @@ async def stale_leader(context: RunContext, random: Random) -> None:
     programs.old_records[node.name] = all_records(node.machine)
     await asyncio.sleep(random.uniform(0.05, 0.3))
     with suppress(RaftifyError):
-        await leader.call(lambda raft: raft.transfer_leader(node.id))
+        await leader.call(lambda raft: raft.admin.transfer_leader(node.id))
     await asyncio.sleep(0.5)  # until the members have compared their positions
     programs.old_records.clear()
 

@@ -269,7 +269,7 @@ class _Installer(Actor):
     async def _back_up(self) -> None:
         if node := self.context.find_leader():
             with suppress(RaftifyError):
-                await node.call(lambda raft: raft.make_snapshot(timeout=1.0))
+                await node.call(lambda raft: raft.admin.make_snapshot(timeout=1.0))
                 storage = node.runtime.storage
                 with storage.open_snapshot(storage.latest_snapshot()) as file:
                     self._backups.append(file.read())

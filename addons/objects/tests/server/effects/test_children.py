@@ -302,7 +302,7 @@ async def test_a_transfer_moves_a_running_effect_to_the_new_leader(tmp_path: Pat
         [task] = await agency.start(errands.async_errand, "await once")
         await until(lambda: runs_in(thread) and runs_in(task))
         follower, leader = sorted((node.raft for node in nodes), key=lambda raft: raft.is_leader())
-        await leader.transfer_leader(follower.get_id(), timeout=30)
+        await leader.admin.transfer_leader(follower.get_id(), timeout=30)
 
         assert await agency.outcome(task) == "done"
         await until(lambda: not exists(runs_in(task)[0]))

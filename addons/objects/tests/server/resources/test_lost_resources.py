@@ -93,7 +93,7 @@ async def test_a_member_without_free_threads_continues_when_it_has_some(
             patch.setattr(threading.Thread, "start", fail_to_start)
             # Two reads that overlap, and the first snapshot, need new threads.
             reads = asyncio.gather(*(node.read(slow_count) for _ in range(2)))
-            snapshot = asyncio.create_task(node.raft.make_snapshot())
+            snapshot = asyncio.create_task(node.raft.admin.make_snapshot())
             await until(lambda: snapshot.done() or caplog.text.count("ulimit -u") >= 2, 20)
         assert await asyncio.wait_for(reads, 20) == [1, 1]
         await snapshot

@@ -34,7 +34,7 @@ async def rebuild_store(cluster: ThreeProcesses[Harms], leader: int) -> None:
 
 async def change_leader(cluster: ThreeProcesses[Harms], leader: int) -> None:
     other = cluster.ids[(leader + 1) % len(MEMBERS)]
-    await cluster.client.raft.transfer_leader(other, timeout=TIMEOUT)
+    await cluster.client.raft.admin.transfer_leader(other, timeout=TIMEOUT)
 
 
 def deleted_records(pid: int) -> list[str]:

@@ -1,0 +1,103 @@
+"""`Admin`: the rare calls that `raft.admin` and `client.admin` have in common.
+
+The calls of this class go to the leader. `NodeAdmin` and `ClientAdmin` add `transfer_leader`,
+`make_snapshot` and `inspect`, which a node and a client execute in different ways.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from typing import cast
+
+from raftify.client.membership import MembershipChanges
+from raftify.config.secret import BLOCK_WARNING
+from raftify.errors.arguments import as_list, check_bool
+from raftify.peers import Membership, check_machine_name
+from raftify.transport.connection.tls import is_from_secret
+
+
+class Admin:
+    """Rare calls for the leader. They have the timeouts and errors of `MembershipChanges`."""
+
+    def __init__(self, owner: MembershipChanges) -> None:
+        self._owner = owner
+
+    async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:
+        """Wait until member `node_id` has applied all entries that are committed now.
+
+        Returns the index of the last one. Like the membership changes, this call needs the role of
+        an administrator.
+
+        Raises:
+            ConfChangeRejected: the node is not a member.
+            DeadlineExceeded: not within `timeout` seconds. The node may be down.
+        """
+        return await self._owner._wait_for_member(node_id, timeout=timeout)
+
+    async def block_machines(
+        self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None
+    ) -> Membership:
+        """Forbid machines to join; return the membership with its `blocked_names`.
+
+        With TLS, the members also reject all calls with the certificates of these machines. A
+        member keeps its rights until it is removed. Block it first, so that it cannot join again in
+        between. If the call is cancelled, the change may still take effect.
+
+        In a cluster with a secret the call logs a warning, because a machine that has the secret
+        can choose another name.
+
+        Args:
+            names: see `Peer.machine_name`.
+            unblock: allow the machines again. Do this while all members run: a member that has
+                missed the change does not accept such a machine as its leader.
+            timeout: seconds.
+
+        Raises:
+            ConfChangeRejected: more than 1,024 machines would be blocked. Each snapshot contains
+                their names.
+            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+        """
+        wanted = cast("list[str]", as_list("a list of machine names", names))
+        for name in wanted:
+            check_machine_name(name)
+        check_bool("unblock", unblock)
+        if not unblock and is_from_secret(self._owner._tls):
+            logging.getLogger("raftify").warning(BLOCK_WARNING)
+        return await self._owner._ask_leader(
+            lambda leader, left: leader.block_machines(wanted, unblock=unblock, timeout=left),
+            timeout=self._owner._change_timeout(timeout),
+            what="the change of the blocked machines",
+        )
+
+    async def raise_feature_level(self, *, timeout: float | None = None) -> Membership:
+        """Use the features of the newest release; return the membership with its `feature_level`.
+
+        Call it once after an upgrade, when all members run the new release. Before the call, each
+        node can return to the previous release with the same data directory. After it, nodes of
+        older releases are rejected, and their stores cannot be opened with them.
+
+        Raises:
+            ConfChangeRejected: a member has an older release than another one, or is not
+                connected to the leader. The message names these members. Nothing was changed.
+            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+        """
+        return await self._owner._ask_leader(
+            lambda leader, remaining: leader.raise_feature_level(timeout=remaining),
+            timeout=self._owner._change_timeout(timeout),
+            what="raising the feature level",
+        )
+
+    async def leave_joint(self, *, timeout: float | None = None) -> Membership:
+        """Leave a joint configuration with an explicit transition (thesis section 4.3).
+
+        Without a joint configuration the call has no effect.
+
+        Raises:
+            PendingConfChange, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+        """
+        return await self._owner._ask_leader(
+            lambda leader, remaining: leader.leave_joint(timeout=remaining),
+            timeout=self._owner._change_timeout(timeout),
+            what="leaving the joint configuration",
+        )
