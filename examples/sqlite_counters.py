@@ -35,7 +35,7 @@ import uvicorn
 from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
-from raftify import AbstractLogEntry, BinaryWriter, Raft, StreamingStateMachine
+from raftify import AbstractLogEntry, Raft, StreamingStateMachine
 from raftify.errors import (
     OutcomeUnknown,
     ProposalTooLarge,
@@ -43,6 +43,7 @@ from raftify.errors import (
     RejectEntry,
     UnsupportedCommand,
 )
+from raftify.state_machine import BinaryWriter
 
 logger = logging.getLogger("counters")
 

@@ -50,6 +50,8 @@ else:
     Result = TypeVar("Result")
     Result_co = TypeVar("Result_co", covariant=True)
 
+__all__ = ["AbstractLogEntry", "AbstractStateMachine", "BinaryWriter", "StreamingStateMachine"]
+
 #: The user's state machine class as a parameter of a function.
 Machine = TypeVar("Machine", bound="AbstractStateMachine")
 

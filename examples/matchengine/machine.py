@@ -9,7 +9,8 @@ from examples.matchengine.engine.matching import Engine
 from examples.matchengine.engine.orders import Command, EngineEntry
 from examples.matchengine.engine.snapshots import read_engine, write_engine
 from examples.matchengine.queries import handle_query
-from raftify import BinaryWriter, StreamingStateMachine
+from raftify import StreamingStateMachine
+from raftify.state_machine import BinaryWriter
 
 
 class MatchMachine(StreamingStateMachine):

@@ -10,7 +10,7 @@ import socket
 import sys
 from contextlib import suppress
 
-from raftify import Address, Config, LmdbStorage, Raft
+from raftify import Config, LmdbStorage, Raft
 from raftify.errors import AddressInUse, ConfigError, JoinRejected, RaftifyError, StorageLocked
 
 from .store import HashStore
@@ -61,11 +61,13 @@ def parse_options() -> argparse.Namespace:
 
 def listen(text: str) -> socket.socket:
     """Return a socket for the HTTP API. Raise ConfigError if the address cannot be used."""
+    host, _, port = text.rpartition(":")
+    if not (host and port.isdecimal()):
+        raise ConfigError(f"--web-server: cannot listen on {text}: write it as 'host:port'")
+    family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
     try:
-        address = Address.parse(text)
-        family = socket.AF_INET6 if address.host.startswith("[") else socket.AF_INET
-        return socket.create_server((address.host.strip("[]"), address.port), family=family)
-    except (ConfigError, OSError) as error:
+        return socket.create_server((host.strip("[]"), int(port)), family=family)
+    except (OverflowError, OSError) as error:
         raise ConfigError(f"--web-server: cannot listen on {text}: {error}") from error
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
+import re
 import signal
 import socket
 import sys
@@ -19,7 +20,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 import raftify
-from raftify import AbstractStateMachine, Address, Config, LmdbStorage, Raft
+from raftify import AbstractStateMachine, Config, LmdbStorage, Raft
 from raftify.errors import AddressInUse, ConfigError, RaftifyError, StorageLocked
 
 Machine = TypeVar("Machine", bound=AbstractStateMachine)
@@ -73,9 +74,9 @@ def listen(option: str, address: str) -> socket.socket:
         StartupError: the address is invalid or in use.
     """
     try:
-        parsed = Address.parse(address)
-        family = socket.AF_INET6 if parsed.host.startswith("[") else socket.AF_INET
-        return socket.create_server((parsed.host.strip("[]"), parsed.port), family=family)
+        host, port = split_address(address)
+        family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
+        return socket.create_server((host.strip("[]"), port), family=family)
     except RaftifyError as error:
         raise StartupError(f"{option}: {error}") from error
     except OSError as error:
@@ -116,13 +117,21 @@ def add_node_options(parser: argparse.ArgumentParser, *, log_prefix: str) -> Non
     parser.set_defaults(log_prefix=log_prefix)
 
 
+def split_address(address: str) -> tuple[str, int]:
+    """Return the host and the port. Raise ConfigError unless `address` is `host:port`."""
+    found = re.fullmatch(r"([\w.-]{1,253}|\[[\da-fA-F:.]+\]):(\d{1,5})", address, re.ASCII)
+    if found is None or not 1 <= int(found[2]) <= MAX_PORT:
+        raise ConfigError(f"invalid address {address!r:.80}: write it as 'host:port'")
+    return found[1], int(found[2])
+
+
 def default_raft_addr(http_addr: str) -> str:
     """Return the Raft address of a node without --raft-addr. Raise ConfigError if there is none."""
-    address = Address.parse(http_addr)
-    port = address.port + RAFT_PORT_OFFSET
+    host, http_port = split_address(http_addr)
+    port = http_port + RAFT_PORT_OFFSET
     if port > MAX_PORT:
         raise ConfigError(f"the default Raft port {port} is too high: give a Raft address, too")
-    return f"{address.host}:{port}"
+    return f"{host}:{port}"
 
 
 def raft_addr_of(arguments: argparse.Namespace) -> str:

@@ -10,9 +10,9 @@ from typing import Any, Final
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-from examples.support.program import default_raft_addr
+from examples.support.program import default_raft_addr, split_address
 from examples.support.web import read_body
-from raftify import Address, Peer, Peers
+from raftify import Peer, Peers
 from raftify.errors import ConfigError
 
 MAX_BODY_BYTES: Final = 2 << 20
@@ -84,7 +84,7 @@ def parse_peer(value: Any) -> Peer:
         raise bad_request("an address must be a string")
     try:
         for address in addresses:
-            Address.parse(address)
+            split_address(address)
         http_addr = addresses[-1]
         raft_addr = addresses[0] if len(addresses) == 2 else default_raft_addr(http_addr)
         return Peer(parse_node_id(node_id), raft_addr, metadata=http_addr.encode())

@@ -1,5 +1,8 @@
 """Class `Raft`, the node behind it, and the handlers of that node's calls.
 
+The exported names are the classes that `Raft` and the client return. A program does not create
+their objects, and imports them only for type hints.
+
 raft.py              `Raft`
 admin.py             `NodeAdmin`: the rare calls of `raft.admin`
 arguments.py         checks the arguments of a start, and creates the settings and the transport
@@ -14,3 +17,10 @@ client_handlers.py   the requests that this node processes itself (`NodeApi`)
 peer_handlers.py     the handshakes, messages and reports of the transport (`PeerApi`)
 authentication.py    the proofs that a caller is a member
 """
+
+from raftify.api.admin import NodeAdmin
+from raftify.api.leader_tasks import LeaderTask
+from raftify.api.wait import Wait, Watch
+from raftify.client.client import ClientAdmin
+
+__all__ = ["ClientAdmin", "LeaderTask", "NodeAdmin", "Wait", "Watch"]

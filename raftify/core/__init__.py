@@ -3,7 +3,7 @@
 This folder uses only the standard library, and has no I/O, threads or clocks. So a test can
 repeat each run exactly. Disk, network and state machine belong to the driver: `raftify.Raft`, or
 your own ready loop (docs/state-machines/core.md). The exported names are those that a driver
-needs. The files, in the order of reading:
+needs, with the errors of `RawNode.step` and of a `Storage`. The files, in the order of reading:
 
     types.py               entries, messages, snapshots and configurations
     config.py              the options
@@ -69,9 +69,19 @@ from raftify.core.types import (
     SnapshotMetadata,
     SoftState,
 )
+from raftify.errors import (
+    Compacted,
+    LogTemporarilyUnavailable,
+    SnapshotOutOfDate,
+    SnapshotTemporarilyUnavailable,
+    StepLocalMessage,
+    StepPeerNotFound,
+    Unavailable,
+)
 
 __all__ = [
     "NO_LIMIT",
+    "Compacted",
     "ConfChange",
     "ConfChangeSingle",
     "ConfChangeTransition",
@@ -82,6 +92,7 @@ __all__ = [
     "EntryType",
     "HardState",
     "LightReady",
+    "LogTemporarilyUnavailable",
     "Message",
     "MessageType",
     "ProgressState",
@@ -95,10 +106,15 @@ __all__ = [
     "Role",
     "Snapshot",
     "SnapshotMetadata",
+    "SnapshotOutOfDate",
     "SnapshotStatus",
+    "SnapshotTemporarilyUnavailable",
     "SoftState",
     "Status",
+    "StepLocalMessage",
+    "StepPeerNotFound",
     "Storage",
+    "Unavailable",
     "decode_conf_change",
     "decode_conf_change_v2",
     "encode_conf_change",

@@ -1,6 +1,7 @@
 """Status, health checks, Prometheus metrics and the web console.
 
-This code presents the reports of nodes. A node creates its report in `health/`.
+This code presents the reports of nodes. A node creates its report in `health/`. The exported names
+are the two functions that serve a report, and the types in a report.
 
 poller.py           asks all members for their reports
 cluster_status.py   derives the status of the cluster from the reports
@@ -17,7 +18,47 @@ prometheus.py       converts a report to metrics
 addon.py            the private class through which an add-on extends these tools and the CLI
 """
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+from raftify.concurrency.lazy_names import import_lazily as _import_lazily
+from raftify.peers import ClusterView
+from raftify.transport.interface import Health
+from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.report import (
+    LatencyHistogram,
+    NodeReport,
+    PeerMetrics,
+    ReportedEntry,
+    ReportedEvent,
+    RunningState,
+)
+
+#: `__getattr__` imports these on first use. The commands that run no node start faster then.
+_LAZY: Final = {"export_metrics": "export:export_metrics", "serve_http": "http:serve_http"}
+
+if TYPE_CHECKING:
+    from raftify.monitoring.export import export_metrics
+    from raftify.monitoring.http import serve_http
+else:
+
+    def __getattr__(name: str) -> object:
+        return _import_lazily(globals(), _LAZY, name)
+
+
+__all__ = [
+    "ClusterView",
+    "Health",
+    "LatencyHistogram",
+    "NodeReport",
+    "PeerMetrics",
+    "Problem",
+    "ProblemKind",
+    "ReportedEntry",
+    "ReportedEvent",
+    "RunningState",
+    "export_metrics",
+    "serve_http",
+]
 
 #: Seconds after which the console shows a node as not answering. Together with the intervals of
 #: the polls and of the messages to a page, the page shows a frozen node within a second.

@@ -7,7 +7,8 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, MemStorage, Raft
+from raftify import ConfChangeV2, MemStorage, Raft
+from raftify.core import ConfChangeSingle, ConfChangeType
 from raftify.errors import RaftifyError
 from tests.api.bad_values import KINDS
 from tests.support.machines import Tally

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, Peer
+from raftify import ConfChangeV2, Peer
+from raftify.core import ConfChangeSingle, ConfChangeType
 
 #: The setting `max_proposal_bytes` of the tested node.
 MAX_PROPOSAL_BYTES: Final = 1 << 16

@@ -14,24 +14,15 @@ from typing import Any
 
 import pytest
 
-from raftify import (
-    Address,
-    Config,
-    LmdbStorage,
-    MemStorage,
-    Peers,
-    Raft,
-    RaftServiceClient,
-    create_client,
-    export_metrics,
-    serve_http,
-)
+from raftify import Config, LmdbStorage, MemStorage, Peers, Raft, RaftServiceClient, create_client
 from raftify.api.admin import NodeAdmin
 from raftify.api.wait import Wait
 from raftify.client.client import ClientAdmin
 from raftify.config import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
+from raftify.monitoring import export_metrics, serve_http
+from raftify.peers import Address
 from raftify.storage import ArchiveReader, LogReader
 from raftify.storage.rocksdb import RocksDbStorage
 from tests.api import bad_calls

@@ -12,13 +12,16 @@ from typing import Any, Final
 import pytest
 
 import raftify
-from tests.api.bad_calls import CLIENT, FUNCTIONS, LOG_READER, RAFT, WAIT
+from tests.api.bad_calls import CLIENT, CLIENT_ADMIN, FUNCTIONS, LOG_READER, NODE_ADMIN, RAFT, WAIT
 
 #: The packages that programs import. WITHOUT_ROWS lists the other modules with an `__all__`.
 PACKAGES: Final = (
     "raftify",
+    "raftify.api",
     "raftify.client",
     "raftify.config",
+    "raftify.monitoring",
+    "raftify.state_machine",
     "raftify.storage",
     "raftify.storage.rocksdb",
 )
@@ -33,6 +36,9 @@ WITHOUT_ROWS: Final = {
 ROWS: Final = {
     *(f"Raft.{name}" for name in RAFT),
     *(f"RaftServiceClient.{name}" for name in CLIENT),
+    *(f"create_client.{name}" for name in CLIENT),
+    *(f"NodeAdmin.{name}" for name in NODE_ADMIN),
+    *(f"ClientAdmin.{name}" for name in CLIENT_ADMIN),
     *(f"Wait.{name}" for name in WAIT),
     *(f"LogReader.{name}" for name in LOG_READER),
     *FUNCTIONS,
@@ -55,17 +61,14 @@ REASONS: Final = {
     "LogReader": "created by its method `open`",
     "Raft.open": "tested in test_open.py",
     "Raft": "created by its method `bootstrap`",
-    "RaftServiceClient": "created by `create_client`",
+    "RaftServiceClient": "another name of `create_client`",
     "Connect": "a type",
     **dict.fromkeys(["serve_http", "export_metrics"], "tested in test_bad_calls.py"),
     "Session*": "created by `session`; tested in test_bad_calls.py",
-    "NodeMonitor*": "created by `Raft`",
-    **dict.fromkeys(["LeaderTask", "Wait", "Watch"], "a return value"),
+    **dict.fromkeys(["LeaderTask", "Wait", "Watch", "NodeAdmin", "ClientAdmin"], "a return value"),
     "BinaryWriter*": "a type",
     "ArchiveReader.entries": "tested in tests/storage/test_log_archive.py",
-    "Address": "created by its method `parse`; otherwise a string, validated where it is used",
     "ClusterJoinTicket*": "a value, validated where it is used",
-    "ConfChangeSingle": "a value, validated where it is used",
     "ConfChangeV2": "a value, validated where it is used",
     "Peer": "a value, validated where it is used",
     "Problem*": "a value, validated where it is used",
@@ -88,7 +91,7 @@ def public_callables(package: str) -> Iterator[tuple[str, Callable[..., Any]]]:
     for name in module.__all__:
         found = getattr(module, name)
         if inspect.isclass(found):
-            if not issubclass(found, int | str | Exception) or name == "Address":
+            if not issubclass(found, int | str | Exception):
                 yield name, found  # enums have no public constructor
             for method in dir(found):
                 owner = next(c for c in found.__mro__ if method in vars(c) or c is object)

@@ -10,14 +10,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftify import (
-    AbstractStateMachine,
-    BinaryWriter,
-    LmdbStorage,
-    Raft,
-    StreamingStateMachine,
-)
+from raftify import AbstractStateMachine, LmdbStorage, Raft, StreamingStateMachine
 from raftify.errors import ConfigError, StateMachineError
+from raftify.state_machine import BinaryWriter
 from raftify.testing import MemoryNetwork
 
 pytestmark = pytest.mark.real

@@ -22,8 +22,8 @@ from raftify import (
     QueryFailed,
     Raft,
     RejectEntry,
-    UnsupportedCommand,
 )
+from raftify.errors import UnsupportedCommand
 from raftify.errors.reasons import ErrorReason
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally

@@ -31,6 +31,7 @@ from raftify.errors import (
     StateMachineError,
     StorageLocked,
 )
+from raftify.monitoring import RunningState
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from scripts.generate import blocking_stub
 from tests.support.ports import free_address
@@ -298,7 +299,7 @@ def test_the_stop_continues_after_ctrl_c(options: Any) -> None:
     assert not raft.metrics().has_ended
     interrupted.set()
     loop_thread._PROCESS.end_blocks()
-    assert raft.metrics().running_state is raftify.RunningState.STOPPED
+    assert raft.metrics().running_state is RunningState.STOPPED
 
 
 def test_typed_entries_and_queries_return_values(options: dict[str, Any]) -> None:

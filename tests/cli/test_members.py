@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from raftify import Peer, Peers, Problem, Raft
+from raftify import Peer, Peers, Raft
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from raftify.errors import ConfChangeRejected
+from raftify.monitoring import Problem
 from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address

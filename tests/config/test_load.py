@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify import Config, InitialRole, Peer, Peers, RaftConfig, ReadOnlyOption
+from raftify import Config, InitialRole, Peer, Peers, RaftConfig
+from raftify.core import ReadOnlyOption
 from raftify.errors import ConfigError, StorageError
 from raftify.storage.lmdb.storage import LmdbStorage
 

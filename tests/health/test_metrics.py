@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from raftify import Metrics, Role, RunningState
+from raftify import Metrics, Role
 from raftify.core.progress import ProgressState
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
+from raftify.monitoring import RunningState
 from tests.support.local_cluster import LocalCluster, LocalNode
 
 pytestmark = pytest.mark.real

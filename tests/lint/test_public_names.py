@@ -8,6 +8,7 @@ from importlib import import_module
 from pathlib import Path
 
 import raftify
+from raftify import monitoring
 from tests.lint.public_names import (
     MODULE_ROW,
     PROVISIONAL,
@@ -27,7 +28,8 @@ def test_the_modules_export_the_listed_names() -> None:
 
 
 def test_type_checkers_see_the_same_lazy_names_as_programs() -> None:
-    assert declared_names(raftify) == {name: getattr(raftify, name) for name in raftify._LAZY}
+    for package in (raftify, monitoring):
+        assert declared_names(package) == {name: getattr(package, name) for name in package._LAZY}
 
 
 def test_the_api_reference_has_the_stable_and_the_provisional_names() -> None:

@@ -26,8 +26,6 @@ from raftify import (
     TlsConfig,
     blocking,
     create_client,
-    export_metrics,
-    serve_http,
 )
 from raftify.api.monitor import NodeMonitor
 from raftify.concurrency.subprocesses import subprocess_environment
@@ -39,6 +37,7 @@ from raftify.errors import (
     RaftifyError,
     StateMachineError,
 )
+from raftify.monitoring import export_metrics, serve_http
 from raftify.monitoring.poller import ClusterPoller
 from raftify.transport.connection.authority import Authority
 from tests.support import certificates

@@ -10,9 +10,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify import ProblemKind
 from raftify.concurrency.tasks import settle
 from raftify.errors import RaftifyError
+from raftify.monitoring import ProblemKind
 from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.links import CHECK_LINK
 from raftify.monitoring.poller import ClusterPoller

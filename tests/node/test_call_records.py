@@ -15,7 +15,6 @@ import pytest
 from raftify import (
     AbstractLogEntry,
     AbstractStateMachine,
-    BinaryWriter,
     Config,
     LmdbStorage,
     Raft,
@@ -29,6 +28,7 @@ from raftify.errors import (
     StateMachineError,
     UnsupportedCommand,
 )
+from raftify.state_machine import BinaryWriter
 from raftify.testing import MemoryNetwork
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import Problem, ProblemKind

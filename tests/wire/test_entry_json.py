@@ -9,7 +9,8 @@ from uuid import UUID, uuid4
 
 import pytest
 
-from raftify import AbstractLogEntry, ConfigError, ProblemKind, Role
+from raftify import AbstractLogEntry, ConfigError, Role
+from raftify.monitoring import ProblemKind
 from raftify.wire.entry_json import EntryAdmission
 
 

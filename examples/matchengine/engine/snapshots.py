@@ -16,7 +16,7 @@ from examples.matchengine.engine.matching import Engine
 from examples.matchengine.engine.orders import PlaceOrder, Side
 from examples.matchengine.engine.results import Placed, Rejected, Status, decode_result
 from examples.matchengine.engine.trades import Trade, TradeHistory
-from raftify import BinaryWriter
+from raftify.state_machine import BinaryWriter
 
 _MAGIC: Final = b"matchengine 1\n"
 #: Sequence, last trade; number of symbols, orders, completed ids, trades.

@@ -13,14 +13,8 @@ from typing import Any
 
 import pytest
 
-from raftify import (
-    AbstractLogEntry,
-    DeadlineExceeded,
-    OutcomeUnknown,
-    Rejected,
-    UnsupportedCommand,
-)
-from raftify.errors import QuotaExceeded
+from raftify import AbstractLogEntry, DeadlineExceeded, OutcomeUnknown, Rejected
+from raftify.errors import QuotaExceeded, UnsupportedCommand
 from raftify.node.apply.applier import agreed_state
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.network import LinkConditions

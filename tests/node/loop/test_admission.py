@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftify import AbstractLogEntry, OutcomeUnknown, UnsupportedCommand
+from raftify import AbstractLogEntry, OutcomeUnknown
+from raftify.errors import UnsupportedCommand
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally
 from tests.support.releases import first, second

@@ -16,8 +16,15 @@ from addons.objects.tests.support.states import (
     SimulatedClient,
     replicated,
 )
-from raftify import RejectEntry, UnsupportedCommand
-from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, OutcomeUnknown, QueryFailed
+from raftify import RejectEntry
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    NoLeader,
+    OutcomeUnknown,
+    QueryFailed,
+    UnsupportedCommand,
+)
 from raftify.sessions import OPEN_ENTRY
 from raftify_objects import CommandFailed
 from raftify_objects.host.client_calls import ClientCalls

@@ -14,9 +14,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from addons.objects.tests.support.states import stored_job
-from raftify import Config, Raft, TlsConfig, create_client, export_metrics
+from raftify import Config, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.errors import PermissionDenied, RaftifyError
+from raftify.monitoring import export_metrics
 from raftify.transport.connection.authority import Authority
 from raftify_objects import Cron, EffectFailure, Node, State, command, context, effect
 from raftify_objects.cli.describe.tables import query_pages

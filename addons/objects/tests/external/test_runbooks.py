@@ -15,7 +15,7 @@ import pytest
 
 import raftify
 from addons.objects.tests.docs.manual import ADDON, DOCS
-from raftify import Problem
+from raftify.monitoring import Problem
 from raftify_objects.problems import ObjectsProblem
 from tests.external.operations.cluster import Cluster
 from tests.external.operations.machines import DEPLOY, ROOT, Site, wait_until

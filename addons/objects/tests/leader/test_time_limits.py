@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from raftify import Config, DeadlineExceeded, QueryFailed, export_metrics
+from raftify import Config, DeadlineExceeded, QueryFailed
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import NodeStopped, OutcomeUnknown
 from raftify.monitoring import export_metrics

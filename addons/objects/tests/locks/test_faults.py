@@ -12,7 +12,7 @@ import pytest
 
 from addons.objects.tests.locks.depot import Depot, client_of, use
 from addons.objects.tests.support.states import Members, replicated, set_wall_clock
-from raftify import NoLeader, OutcomeUnknown, UnsupportedCommand
+from raftify import NoLeader, OutcomeUnknown
 from raftify.errors import (
     CodeUnavailable,
     ConfigError,
@@ -20,6 +20,7 @@ from raftify.errors import (
     PeerRejected,
     ProposalDropped,
     QuotaExceeded,
+    UnsupportedCommand,
 )
 from raftify.errors.reasons import ErrorReason
 from raftify.storage.records.store import RecordStorage

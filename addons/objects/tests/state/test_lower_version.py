@@ -8,8 +8,7 @@ from typing import NotRequired, TypedDict
 
 import pytest
 
-from raftify import UnsupportedCommand
-from raftify.errors import OutcomeUnknown, QueryFailed, ShapeMismatch
+from raftify.errors import OutcomeUnknown, QueryFailed, ShapeMismatch, UnsupportedCommand
 from raftify_objects import Migration, State, StoredAs, Table, command, query
 from raftify_objects.state.definition import definition_of
 from raftify_objects.testing import MemoryCluster

@@ -10,8 +10,7 @@ import pytest
 from pydantic import create_model
 
 from addons.objects.tests.support.stores import CONTEXT, Records
-from raftify import UnsupportedCommand
-from raftify.errors import OutcomeUnknown, QueryFailed
+from raftify.errors import OutcomeUnknown, QueryFailed, UnsupportedCommand
 from raftify_objects import State, StoredAs, Table, command, query
 from raftify_objects.errors import CommandFailed
 from raftify_objects.jobs.idempotency import key_header, run_with_key

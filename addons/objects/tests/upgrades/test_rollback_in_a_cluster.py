@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated
-from raftify import UnsupportedCommand
-from raftify.errors import QueryFailed
+from raftify.errors import QueryFailed, UnsupportedCommand
 from raftify_objects import Migration, State, StoredAs, Table, command, each, query
 
 

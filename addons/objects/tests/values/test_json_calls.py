@@ -23,7 +23,8 @@ from typing_extensions import TypedDict
 from addons.objects.tests.support.states import NotEnoughMoney
 from addons.objects.tests.support.stores import CONTEXT, Records
 from addons.objects.tests.values.calls import method, taking
-from raftify import ConfigError, UnsupportedCommand
+from raftify import ConfigError
+from raftify.errors import UnsupportedCommand
 from raftify_objects import State, StoredAs, Table, command
 from raftify_objects.state.definition import definition_of
 from raftify_objects.state.transaction import run_command

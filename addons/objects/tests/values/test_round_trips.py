@@ -37,7 +37,8 @@ from addons.objects.tests.support.values.generated import (
     named_tuple,
 )
 from addons.objects.tests.support.values.samples import Color
-from raftify import ConfigError, UnsupportedCommand
+from raftify import ConfigError
+from raftify.errors import UnsupportedCommand
 from raftify_objects import State, Table, command, query
 
 FACTOR = int(os.environ.get("ROUND_TRIP_FACTOR", "1"))

@@ -17,7 +17,8 @@ from zoneinfo import ZoneInfo
 import pydantic
 import pytest
 
-from raftify import ConfigError, UnsupportedCommand
+from raftify import ConfigError
+from raftify.errors import UnsupportedCommand
 from raftify_objects.values.codec import Codec
 from raftify_objects.values.display import show_value
 from raftify_objects.values.methods import Method, split_call
