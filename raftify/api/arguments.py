@@ -165,6 +165,7 @@ def cluster_settings(
     name: str | None,
     *,
     create: bool,
+    learner: bool = False,
 ) -> ClusterSettings:
     """Check the arguments of `Raft.open` that describe the cluster, and return them together.
 
@@ -188,6 +189,7 @@ def cluster_settings(
         initial_size=initial_size,
         name=name or "",
         can_create=create and not (is_dns_name and initial_size is None),
+        is_learner=check_bool("learner", learner),
     )
 
 

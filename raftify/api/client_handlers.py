@@ -163,7 +163,7 @@ class ClientHandlers:
         return PeerUnreachable(f"{self._state.label} has no data yet: ask another member")
 
     def _wrong_state(self) -> PeerUnreachable:
-        """Return the error after which a client with `Config.spread_reads` leaves this member."""
+        """Return the error after which a client with `spread_reads` leaves this member."""
         return PeerUnreachable(
             f"{self._state.label} answers no query until its state is repaired: ask another member"
         )

@@ -198,7 +198,7 @@ class RaftNode(Generic[Machine_co]):
         state = NodeState(identity, address, self.storage.membership(), cluster.name)
         state.state_machine = self.state_machine
         state.peer_address = cluster.peer_address
-        state.initial_role = InitialRole.LEARNER if self.config.learner else InitialRole.VOTER
+        state.initial_role = InitialRole.LEARNER if cluster.is_learner else InitialRole.VOTER
         if self.state_machine.entry_type is not None:
             state.entry_classes = EntryClasses(self.state_machine.entry_type)
         attributes = extension_attributes(self.state_machine)

@@ -244,6 +244,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         initial_size: int | None = None,
         name: str | None = None,
         create: bool = True,
+        learner: bool = False,
         rejoin: bool = False,
         listen_address: str | None = None,
         peer_address: str | None = None,
@@ -283,6 +284,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 disk change. Set it at the first start. The default is the name in the member
                 certificate, or else the address.
             create: False if this node must only join.
+            learner: join as a learner and stay one: the node has all data, but no vote. It never
+                creates a cluster. An operator can promote it.
             rejoin: if an operator removed this node, keep its old data in a subdirectory, and join
                 with a new id. A node that was stopped during its removal first learns of it from
                 the others: it stops with NodeRemoved, and joins at the next start. Remove the
@@ -304,7 +307,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         config = with_arguments(config, secret, insecure=insecure)
         logger = line_logger(logging.getLogger("raftify"))
         own = check_machine("address", address, "state_machine", state_machine)
-        settings = cluster_settings(address, cluster, initial_size, name, create=create)
+        settings = cluster_settings(
+            address, cluster, initial_size, name, create=create, learner=learner
+        )
         config = node_config(config, [own, listen_address, *settings.addresses])
         transport = create_transport(own, listen_address, peer_address, config, logger)
         name = machine_name(settings.name, config)
@@ -349,7 +354,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     async def ready(self, *, timeout: float | None = None) -> None:
         """Wait until this node belongs to a cluster with a leader and has caught up.
 
-        A node that joins is a voter then, unless it has `Config.learner`. If it replaces a lost
+        A node that joins is a voter then, unless it has `learner=True`. If it replaces a lost
         disk, the old id no longer counts for the quorum, so another member can stop.
 
         Args:

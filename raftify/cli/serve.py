@@ -112,6 +112,7 @@ def add_serve(commands: Commands) -> None:
     add("--initial-size", type=int, metavar="N", help="number of nodes that create the cluster")
     add("--name", help="of this machine (default: the name in its certificate, or the address)")
     add("--no-create", action="store_true", help="only join; never create a cluster")
+    add("--learner", action="store_true", help="join without a vote; never create a cluster")
     add("--rejoin", action="store_true", help="join with a new id if this node was removed")
     addon.add_serve_options(serve)
     add("--listen-address", type=with_port, metavar="HOST[:PORT]", help="if it is not --address")
@@ -259,6 +260,7 @@ async def _run_node(
         initial_size=arguments.initial_size,
         name=arguments.name,
         create=not arguments.no_create,
+        learner=arguments.learner,
         rejoin=arguments.rejoin,
         listen_address=arguments.listen_address,
         peer_address=arguments.peer_address,

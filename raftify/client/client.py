@@ -13,7 +13,7 @@ the node that they use:
 
 `endpoints.py` keeps the connections and finds the leader. `leader_call.py` decides about the
 repetitions, and `membership.py` has most calls that change the membership. With
-`Config.spread_reads`, `spread_reads.py` sends linearizable queries to other members, too.
+`spread_reads`, `spread_reads.py` sends linearizable queries to other members, too.
 `crash_guard.py` prevents the repetition of a query that may have stopped its member.
 """
 
@@ -150,9 +150,11 @@ class RaftServiceClient(MembershipChanges):
             set, the first node that answers decides.
         secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
         insecure: ignore these two variables, to call a cluster without a secret.
-        config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, `spread_reads`, the
-            timeouts of calls, and the sizes of messages. It accepts the settings for nodes, so that
-            a program can use one `Config` for both.
+        spread_reads: send linearizable reads to a random member instead of the leader. If that
+            member is slow or fails, the leader answers.
+        config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, the timeouts of calls, and
+            the sizes of messages. It accepts the settings for nodes, so that a program can use one
+            `Config` for both.
         connect: opens a connection to a node; for tests.
         source: random source of the retry delays; for tests.
 
@@ -168,6 +170,7 @@ class RaftServiceClient(MembershipChanges):
         cluster_id: str = "",
         secret: Secrets | None = None,
         insecure: bool = False,
+        spread_reads: bool = False,
         config: Config | None = None,
         connect: Connect = connect_over_grpc,
         source: random.Random | None = None,
@@ -176,6 +179,7 @@ class RaftServiceClient(MembershipChanges):
             seeds = _addresses_from_environment()
         else:
             seeds = [Address.parse(each) for each in split_addresses("the cluster's address", addr)]
+        check_bool("spread_reads", spread_reads)
         settings = with_arguments(config, secret, insecure=insecure)
         if connect is connect_over_grpc:
             settings = with_environment(settings)
@@ -194,7 +198,7 @@ class RaftServiceClient(MembershipChanges):
         self._attempt_timeout = settings.request_timeout
         self._random = source
         self._guard = CrashGuard(endpoints)
-        self._spread = SpreadReads(endpoints, source) if settings.spread_reads else None
+        self._spread = SpreadReads(endpoints, source) if spread_reads else None
         self._stale = StaleReads(endpoints, source)
 
     def __await__(self) -> Generator[object, None, Self]:
@@ -316,7 +320,7 @@ class RaftServiceClient(MembershipChanges):
         """Return the response of the leader's state machine to a query, without a log entry.
 
         The read is linearizable: it sees all writes that were acknowledged before the call.
-        Concurrent reads share their messages and their read index. With `Config.spread_reads`,
+        Concurrent reads share their messages and their read index. With `spread_reads`,
         another member can respond. Cancelling the call does not interrupt the query.
 
         Args:
@@ -500,7 +504,7 @@ class RaftServiceClient(MembershipChanges):
 
         Raises:
             QueryFailed: `encode` raised an exception, or the state exceeds
-                `Config.max_grpc_message_bytes`.
+                `Config.max_message_bytes`.
         """
         return await self._on_node(
             lambda node, remaining: node.read_state(timeout=remaining), timeout

@@ -1,4 +1,4 @@
-"""SpreadReads: sends the reads of a client to a random member; see `Config.spread_reads`.
+"""SpreadReads: sends the reads of a client to a random member; see `RaftServiceClient`.
 
 Normally the leader answers all linearizable queries. With this setting, each client chooses a
 random member for a period of ten seconds, so that many clients spread their reads over all members.

@@ -32,7 +32,7 @@ Invariants:
   machine, because each of these nodes continues with its own one.
 - It creates none before `Discovery.has_listened`, and none for about 10 s after a call that names a
   cluster, unless the caller answers that it is new.
-- It creates none with `Config.learner`, if its settings forbid that, or if its directory still has
+- It creates none as a learner, if its settings forbid that, or if its directory still has
   the log of an earlier member.
 - A node with a log or a vote never creates a cluster. A node with a log joins no other cluster.
 - At most one action (take an id, create, join) runs at a time.
@@ -208,10 +208,10 @@ class ClusterBootstrap:
         """Log once if the settings allow a second cluster, or contradict this node's role."""
         state = self._state
         is_voter = state.node_id in state.membership.conf_state.voters
-        if self._context.config.learner and is_voter and not self._has_warned:
+        if self._settings.is_learner and is_voter and not self._has_warned:
             self._has_warned = True
             self._logger.warning(
-                "the setting `learner` has no effect, because this node is a voter: remove it, or "
+                "the option `learner` has no effect, because this node is a voter: remove it, or "
                 "run `raftify-cli member demote`"
             )
         is_alone = self._settings.addresses == (state.address,)
@@ -336,7 +336,7 @@ class ClusterBootstrap:
                 f"and run `raftify-cli recover {self._context.storage.path}`. To start without "
                 "data, use an empty directory"
             )
-        elif self._context.config.learner:
+        elif self._settings.is_learner:
             self._wait_for(_LEARNER_WAITS)
         elif not settings.can_create:
             self._wait_for(
@@ -438,7 +438,7 @@ class ClusterBootstrap:
         if old:
             return None, f"a leader: {', '.join(old)} has data of a cluster"
         if self._state.identity.store_id not in peers:
-            if self._context.config.learner:
+            if self._settings.is_learner:
                 return None, _LEARNER_WAITS
             return None, (
                 f"a cluster to join: `cluster` does not contain this node ({self._state.address}), "

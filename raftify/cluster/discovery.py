@@ -96,6 +96,7 @@ class ClusterSettings:
         name: name of this machine; empty for its address.
         peer_address: see `Peer.peer_address`.
         can_create: create a cluster if all nodes are new.
+        is_learner: join without a vote, and never create a cluster.
         was_member: the data directory has the log of an earlier member. The node then creates no
             cluster.
         initial_peers: the ids, roles and metadata of these nodes (`Config.initial_peers`). None:
@@ -109,6 +110,7 @@ class ClusterSettings:
     was_member: bool = False
     initial_peers: Peers | None = None
     peer_address: str = ""
+    is_learner: bool = False
 
 
 class _Received(NamedTuple):

@@ -3,7 +3,7 @@
 `ask_to_join` gives the addresses of the members to the transport, so that this node can respond to
 them. It then sends one membership change, and raises its errors. The node must have its id already.
 The leader adds the node as a learner, and promotes it when it has caught up, unless the node has
-`Config.learner`. `Raft.join_cluster` waits for the promotion, and `Raft.open` does not wait here.
+`learner=True`. `Raft.join_cluster` waits for the promotion, and `Raft.open` does not wait here.
 
 The caller finds the leader, and repeats the request. The leader's side is in `changes.py`.
 """
@@ -31,7 +31,7 @@ async def ask_to_join(
     """Ask the leader to add this node and `others`. Repeating the request has no effect.
 
     The leader adds them as learners, and promotes them when they have caught up. A node with
-    `Config.learner` remains a learner.
+    `learner=True` remains a learner.
 
     Args:
         change_config: the method `change_config` of the leader, or of a client that finds it.

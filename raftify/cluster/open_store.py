@@ -135,7 +135,7 @@ def prepare_store(
         label = label_of(storage.membership(), owner.node_id)
         logger.info("%s resumes at index %d", label, storage.last_index())
         _warn_of_unused_peers(storage.membership(), config, logger)
-    if config.archive_compacted_logs:
+    if config.compacted_log_dir is not None:
         # Report a problem now instead of at the first compaction, possibly weeks later.
         open_archive(config, storage)
 
@@ -147,18 +147,11 @@ def _check_settings_have_effect(storage: StableStorage, node_id: int, config: Co
             "raft_config.id has no effect, so remove it: a node has the id that was passed to "
             "Raft.bootstrap, or that its cluster has assigned"
         )
-    if config.learner and node_id != INVALID_ID:
-        raise ConfigError("learner has no effect with Raft.bootstrap: use Raft.open or add_learner")
-    if not config.archive_compacted_logs and not has_default_path(config, "compacted_log_dir"):
-        raise ConfigError(
-            "compacted_log_dir has no effect without the archive: set archive_compacted_logs, or "
-            "remove the directory from the settings"
-        )
     has_threshold = config.compacted_log_size_threshold != Config.compacted_log_size_threshold
-    if has_threshold and not config.archive_compacted_logs:
+    if has_threshold and config.compacted_log_dir is None:
         raise ConfigError(
             "compacted_log_size_threshold has no effect without the archive: set "
-            "archive_compacted_logs, or remove the threshold from the settings"
+            "compacted_log_dir, or remove the threshold from the settings"
         )
     if not isinstance(storage, RecordStorage):
         return

@@ -18,7 +18,7 @@ leader then removes node 4.
 The change that replaces a voter passes through a joint configuration, in which the earlier id still
 counts as a missing voter. So the new node is ready only after it (`NodeState.has_joined`).
 
-A node with `Config.learner` is not promoted. When it has caught up, the leader removes its earlier
+A node with `learner=True` is not promoted. When it has caught up, the leader removes its earlier
 ids, and then clears `is_joining`. `MembershipChanger` checks and proposes all these changes.
 
 Invariants:

@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Final, Self, cast
 
 from raftify.config import load
 from raftify.config.secret import Secrets, SecretTls, choose_secrets, parse_secrets
@@ -99,9 +99,6 @@ class Config:
             cluster, so with `{}` all nodes wait. The value must be the same on the nodes that it
             contains, because it determines the first membership. A node with a log creates no
             cluster.
-        learner: if True, a node that starts with `Raft.open` joins its cluster as a learner and
-            stays one: it has all data, but no vote. The node never creates a cluster. An operator
-            can promote it.
         secret: the value that encrypts and authenticates all connections. Create it with
             `raftify-cli secret`. Each program that has the secret has all rights. With a list of
             secrets, a program uses the first one and accepts all from other programs, so that the
@@ -141,11 +138,8 @@ class Config:
         entry_cache_bytes: memory for recent log entries, so that they need not be read from disk. 0
             turns the cache off. It holds at most 16,384 entries, because more would delay writes
             during garbage collection.
-        compaction_batch_entries: number of old entries that are deleted in one transaction. New
-            entries can be written between two transactions.
-        archive_compacted_logs: entries that are deleted from the log are first copied to the
-            archive in `compacted_log_dir`.
-        compacted_log_dir: directory of the archive. Each node needs a separate one, because an
+        compacted_log_dir: directory of an archive, to which entries are copied before they are
+            deleted from the log. None: no archive. Each node needs a separate directory, because an
             archive belongs to one log. `raftify-cli describe logs --archive` reads it. If the
             directory has the archive of an earlier log of this machine, the new archive is in a
             subdirectory.
@@ -171,7 +165,6 @@ class Config:
             the state of the node may differ from the state that the members agreed on. A later
             difference stops the node again. An index after the end of the log has no effect. **This
             setting can change acknowledged data.**
-        snapshot_chunk_bytes: size of the chunks in which a snapshot is sent.
         snapshot_timeout: time limit for sending one snapshot. Increase it for large states and slow
             networks.
         max_snapshot_bytes: maximum size of a snapshot that this node accepts from another one.
@@ -181,7 +174,7 @@ class Config:
         learner_max_lag: a learner that lacks more committed entries than this cannot become a
             voter, except by force, because commits could have to wait for it.
         max_proposal_bytes: maximum size of a proposal. Larger ones fail with ProposalTooLarge. To
-            increase it, also increase `max_grpc_message_bytes`, on all nodes and clients. The size
+            increase it, also increase `max_message_bytes`, on all nodes and clients. The size
             includes a header of 61 bytes for a request of a session, and for data that begins like
             such a header.
         max_pending_requests: maximum number of proposals, reads or peer messages that wait for
@@ -189,9 +182,9 @@ class Config:
             are delayed.
         max_send_queue_bytes: maximum size of the messages that wait to be sent to one peer. At most
             one message for each 16 KiB of it can wait. Further messages are dropped, and Raft sends
-            them again later. A single message can have this size, or `max_grpc_message_bytes` if
+            them again later. A single message can have this size, or `max_message_bytes` if
             that is larger.
-        max_grpc_message_bytes: maximum size of a gRPC message, in both directions. It must exceed
+        max_message_bytes: maximum size of a message, in both directions. It must exceed
             `max_proposal_bytes` by 1 MiB, so that the leader can send each proposal, and should be
             the same on all nodes and clients. Larger messages between nodes are split. Every caller
             that can reach the port can send messages of this size, and each one blocks the event
@@ -201,8 +194,6 @@ class Config:
         max_client_calls: maximum number of concurrent calls of one role and kind. Further calls
             fail with Overloaded. Calls of members are not limited, so that clients cannot stop the
             replication. See docs/reference/limits.md.
-        spread_reads: if True, a client sends its linearizable reads to a random member instead of
-            the leader. If that member is slow or fails, the leader answers.
 
     Raises:
         ConfigError: settings are invalid. The message names all of them.
@@ -211,7 +202,6 @@ class Config:
     raft_config: RaftConfig = field(default_factory=RaftConfig)
     cluster_id: str = "default"
     initial_peers: Peers | Mapping[int, str | Peer] | None = None
-    learner: bool = False
     secret: Secrets | None = field(default=None, repr=False)
     tls: TlsConfig | None = None
     insecure: bool = False
@@ -231,9 +221,7 @@ class Config:
     lmdb_map_size: int = 64 << 30
     storage_reserve_bytes: int = 64 * MIB
     entry_cache_bytes: int = 64 * MIB
-    compaction_batch_entries: int = 16_384
-    archive_compacted_logs: bool = False
-    compacted_log_dir: str | Path = "./compacted-logs"
+    compacted_log_dir: str | Path | None = None
     compacted_log_size_threshold: int = 1 << 30
 
     # -- snapshots ---------------------------------------------------------------------------------
@@ -243,7 +231,6 @@ class Config:
     snapshot_bytes: int = 256 * MIB
     snapshot_keep_entries: int = 10_000
     snapshot_keep_bytes: int = 256 * MIB
-    snapshot_chunk_bytes: int = 1 * MIB
     snapshot_timeout: float = 600.0
     max_snapshot_bytes: int = 64 << 30
     bootstrap_from_snapshot: str | Path | None = None
@@ -256,10 +243,15 @@ class Config:
     max_proposal_bytes: int = 4 * MIB
     max_pending_requests: int = 65_536
     max_send_queue_bytes: int = 64 * MIB
-    max_grpc_message_bytes: int = 8 * MIB
+    max_message_bytes: int = 8 * MIB
     max_connections: int = 0
     max_client_calls: int = 2_000
-    spread_reads: bool = False
+
+    # Two constants. They are here so that the simulation can reduce them in a subclass.
+    #: The old entries that one transaction deletes. New ones are written between two transactions.
+    _compaction_batch_entries = 16_384
+    #: The size of the chunks in which a snapshot is sent.
+    _snapshot_chunk_bytes = 1 * MIB
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in _PATHS:
@@ -386,9 +378,9 @@ class Config:
             problems.append(f"tls must be a TlsConfig, not {type(tls).__name__}")
         if not problems:
             problems += self._raft_config_problems()
-        if not problems and self.max_grpc_message_bytes < self.max_proposal_bytes + MIB:
+        if not problems and self.max_message_bytes < self.max_proposal_bytes + MIB:
             problems.append(
-                "max_grpc_message_bytes must exceed max_proposal_bytes by at least 1 MiB, so that "
+                "max_message_bytes must exceed max_proposal_bytes by at least 1 MiB, so that "
                 "the leader can send every accepted proposal to the followers"
             )
         return problems
@@ -425,11 +417,9 @@ class Config:
                     user_path(name, path)
                 except (ConfigError, TypeError) as error:
                     problems.append(str(error))
-        return problems + [
-            f"{name} must be True or False, not {value!r:.20}"
-            for name in ("archive_compacted_logs", "insecure", "learner", "spread_reads")
-            if not isinstance(value := getattr(self, name), bool)
-        ]
+        if not isinstance(insecure := cast("object", self.insecure), bool):
+            problems.append(f"insecure must be True or False, not {insecure!r:.20}")
+        return problems
 
     def _raft_config_problems(self) -> list[str]:
         settings: object = self.raft_config
@@ -458,9 +448,9 @@ class Config:
         # `max_size_per_msg` does not count the field tag and the length that protobuf adds to each
         # entry. They take 2 bytes, and an entry has at least 4 bytes, so they add up to a half.
         minimum = settings.max_size_per_msg + settings.max_size_per_msg // 2 + MIB // 2
-        if self.max_grpc_message_bytes < minimum:
+        if self.max_message_bytes < minimum:
             problems.append(
-                f"max_grpc_message_bytes must be at least {minimum} (1.5 times "
+                f"max_message_bytes must be at least {minimum} (1.5 times "
                 "raft_config.max_size_per_msg plus 512 KiB), so that appends of many small entries "
                 "can be sent"
             )

@@ -3,7 +3,7 @@
 gRPC's C core allocates each received message. gRPC's coroutine frees it after its `await`, and a
 cancellation skips that code (https://github.com/grpc/grpc/issues/43360). So if the coroutine is
 cancelled while a message arrives, that message stays in memory forever. It may have
-`Config.max_grpc_message_bytes`.
+`Config.max_message_bytes`.
 
 Cancellations are frequent. A node cancels a read when a peer replaces its stream. A program cancels
 a call when it ends a watch or closes a client. So this module ends the call, but lets gRPC's

@@ -8,7 +8,7 @@
 - gRPC logs a traceback if a caller has left before its response. The import of this module adds a
   filter for that traceback to gRPC's logger.
 
-A leaked message may have `Config.max_grpc_message_bytes`. Without the workarounds, a caller could
+A leaked message may have `Config.max_message_bytes`. Without the workarounds, a caller could
 repeat a leak until the node has no memory left.
 """
 

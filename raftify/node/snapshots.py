@@ -523,7 +523,7 @@ class SnapshotManager:
         storage = self._storage
         target = min(index, storage.latest_snapshot().metadata.index) + 1
         while (first := storage.first_index()) < target:
-            end = min(target, first + self._config.compaction_batch_entries)
+            end = min(target, first + self._config._compaction_batch_entries)
             # A received snapshot may have replaced the log meanwhile.
             with contextlib.suppress(Compacted):
                 end = await self._archiver.archive(first, end)
@@ -586,7 +586,7 @@ class Archiver:
         Raises:
             StorageError: the log cannot be read.
         """
-        if not self._config.archive_compacted_logs:
+        if self._config.compacted_log_dir is None:
             return high
         try:
             entries = await self._writer.run(self._storage.entries, low, high, _ARCHIVE_BATCH_BYTES)
@@ -617,6 +617,7 @@ def open_archive(config: Config, storage: StableStorage) -> LogArchive:
     identity = storage.identity()
     if identity is None:
         raise StorageError("the log was not initialized, so it cannot be archived")
+    assert config.compacted_log_dir is not None
     path = Path(config.compacted_log_dir)
     max_bytes = config.compacted_log_size_threshold
     try:

@@ -148,7 +148,7 @@ class NodeState:
         self.name = name
         #: `Peer.peer_address` of this node, from its settings.
         self.peer_address = ""
-        #: The role with which this node enters a cluster; see `Config.learner`.
+        #: The role with which this node enters a cluster; see `Raft.open`.
         self.initial_role = InitialRole.VOTER
         #: For a node without a membership: True if the members of its cluster have its store id. A
         #: caller must then prove in its handshake that it knows this id.

@@ -225,7 +225,7 @@ class Reassembler:
         if self._bytes > self._max_bytes:
             raise MalformedMessage(
                 f"message batch of more than {self._max_bytes} bytes; increase "
-                "Config.max_send_queue_bytes or Config.max_grpc_message_bytes on the receiver"
+                "Config.max_send_queue_bytes or Config.max_message_bytes on the receiver"
             )
         if not fragment.is_last_piece:
             return None

@@ -30,6 +30,13 @@ _MARKER = re.compile(r"(?m)^<!-- generated: (.+) -->$")
 _ATTRIBUTE = re.compile(r"(?m)^    (\w[\w, ]*): (.*(?:\n {8}.*)*)")
 #: Matches code, too, so that an option in it stays as it is. Only a bare option has the group.
 _OPTION = re.compile(r"`[^`]*`|(--\w[\w-]*)")
+#: The settings of `Config` that are in the second list.
+_RARE_SETTINGS = {
+    "request_timeout", "disk_stall_timeout", "storage_reserve_bytes", "entry_cache_bytes",
+    "compacted_log_size_threshold", "snapshot_keep_bytes", "max_snapshot_bytes", "learner_max_lag",
+    "max_pending_requests", "max_send_queue_bytes", "max_message_bytes", "max_connections",
+    "max_client_calls", "accept_state_difference_until",
+}  # fmt: skip
 
 
 def insert_lists(page: str) -> str:
@@ -104,14 +111,20 @@ def _syntax(action: argparse.Action) -> str:
     return " ".join([*action.option_strings[:1], value])
 
 
-def _settings(kind: type[Config | RaftConfig | TlsConfig]) -> Iterator[str]:
-    """Describe the fields of `kind`. Raise ValueError unless its docstring has exactly these."""
+def _settings(kind: type[Config | RaftConfig | TlsConfig], *, rare: bool = False) -> Iterator[str]:
+    """Describe the common or the rare fields of `kind`.
+
+    Raises:
+        ValueError: the docstring of `kind` does not have exactly its fields.
+    """
     section = (inspect.getdoc(kind) or "").partition("Attributes:\n")[2].partition("\n\n")[0]
     items = [(names.split(", "), text) for names, text in _ATTRIBUTE.findall(section)]
     by_name = {field.name: field for field in fields(kind)}
     if wrong := by_name.keys() ^ {name for names, _ in items for name in names}:
         raise ValueError(f"the docstring and the fields of {kind.__name__} differ in {wrong}")
     for names, text in items:
+        if (names[0] in _RARE_SETTINGS) != rare:
+            continue
         term = ", ".join(f"`{name}`{_default(by_name[name])}" for name in names)
         yield _definition(term, text[0].upper() + text[1:])
 
@@ -151,6 +164,7 @@ _LISTS: dict[str, Callable[[], Iterator[str]]] = {
     "commands": lambda: _commands(make_parser()),
     "connection options": lambda: _arguments(_connection_options()),
     "Config": lambda: _settings(Config),
+    "rare settings": lambda: _settings(Config, rare=True),
     "RaftConfig": lambda: _settings(RaftConfig),
     "TlsConfig": lambda: _settings(TlsConfig),
     "metrics": lambda: _metrics(METRICS),

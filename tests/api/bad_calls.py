@@ -156,6 +156,7 @@ FUNCTIONS: Final[Table] = {
         "config": "config",
         "secret": "secret",
         "insecure": "flag",
+        "spread_reads": "flag",
         "connect": "connect",
         "source": "source",
     },

@@ -40,7 +40,7 @@ from tests.support.ports import free_address
         ({"cluster_id": ""}, "cluster_id"),
         ({"initial_peers": ["a:1"]}, "initial_peers"),
         ({"raft_config": {"election_tick": 3}}, "raft_config"),
-        ({"max_grpc_message_bytes": 1 << 20}, "max_grpc_message_bytes"),
+        ({"max_message_bytes": 1 << 20}, "max_message_bytes"),
     ],
 )
 def test_invalid_settings_are_rejected(settings: dict[str, Any], message: str) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify import create_client
+from raftify import Config, create_client
 from raftify.errors import ConfigError, DeadlineExceeded, QueryFailed, RaftifyError
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
@@ -79,8 +79,11 @@ async def test_only_a_stale_query_works_without_a_leader(tmp_path: Path) -> None
             await follower.raft.query(b"e", timeout=0.2)
 
 
-async def test_the_log_is_compacted_up_to_the_snapshot(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path, compaction_batch_entries=3) as cluster:
+async def test_the_log_is_compacted_up_to_the_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Config, "_compaction_batch_entries", 3)
+    async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
         for number in range(20):
             await node.raft.propose(f"e{number}".encode())

@@ -12,7 +12,7 @@ from raftify.cluster.join import ask_to_join
 from raftify.cluster.promotion import JoiningMembers
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfChangeRejected, DeadlineExceeded, StateMachineError
-from raftify.testing.simulation import SimulatedCluster
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.records import encode_peers
 from raftify.wire.report import RunningState
 from tests.support.lifecycle import (
@@ -40,6 +40,12 @@ async def wait_for_learner(*machines: Machine) -> None:
         )
 
 
+def make_learner(node: SimulatedNode[Journal]) -> None:
+    """Start `node` as with `Raft.open(learner=True)` from now on."""
+    assert node.settings is not None
+    node.settings = replace(node.settings, is_learner=True)
+
+
 async def check_learner(learner: Machine, leader: Machine) -> None:
     assert await can_write(learner)
     await asyncio.sleep(1)  # a promotion would start at the next tick
@@ -55,7 +61,7 @@ async def test_it_stays_a_learner_after_a_restart_and_a_lost_disk(
     cluster: SimulatedCluster[Journal], is_listed: bool
 ) -> None:
     learner, voter = add_machines(cluster, "AB", known="AB" if is_listed else "B")
-    learner.config = replace(cluster.config, learner=True)
+    make_learner(learner)
     await start(learner, voter)
     await check_learner(learner, voter)
     first_id = learner.id
@@ -74,7 +80,8 @@ async def test_it_stays_a_learner_after_a_restart_and_a_lost_disk(
 @with_machines()
 async def test_it_is_not_told_to_add_itself_to_the_list(cluster: SimulatedCluster[Journal]) -> None:
     learner, voter = add_machines(cluster, "AB", known="B")
-    learner.config = voter.config = replace(cluster.config, learner=True)
+    make_learner(learner)
+    make_learner(voter)
     voter.start()
     with pytest.raises(DeadlineExceeded, match="must not create one, because it is a learner"):
         await start(learner, timeout=6)
@@ -83,7 +90,7 @@ async def test_it_is_not_told_to_add_itself_to_the_list(cluster: SimulatedCluste
 @with_machines()
 async def test_it_creates_no_cluster(cluster: SimulatedCluster[Journal]) -> None:
     (learner,) = add_machines(cluster, "A")
-    learner.config = replace(cluster.config, learner=True)
+    make_learner(learner)
     with pytest.raises(DeadlineExceeded, match="must not create one, because it is a learner"):
         await start(learner, timeout=6)
 
@@ -95,7 +102,7 @@ async def test_a_voter_that_lost_its_disk_can_return_as_a_learner(
     *others, machine = machines = add_machines(cluster)
     await start(*machines)
     machine.wipe()
-    machine.config = replace(cluster.config, learner=True)
+    make_learner(machine)
     await start(machine)
     assert voters(machine) == {other.name for other in others}
     assert membership(machine).conf_state.learners == (machine.id,)

@@ -44,6 +44,7 @@ VALID: dict[str, Any] = {"address": "127.0.0.1:7171", "cluster": ["127.0.0.1:717
         ({"name": ""}, "name", ConfigError),
         ({"name": "a\nb"}, "name", ConfigError),
         ({"create": "no"}, "create", TypeError),
+        ({"learner": 1}, "learner", TypeError),
         ({"rejoin": 1}, "rejoin", TypeError),
         ({"data_dir": ""}, "data_dir", ConfigError),
         ({"data_dir": 5}, "data_dir", TypeError),
@@ -79,8 +80,6 @@ async def test_invalid_arguments(
         {"lmdb_map_size": 1 << 30},
         {"entry_cache_bytes": 0},
         {"raft_config": RaftConfig(id=2)},
-        {"learner": True},
-        {"compacted_log_dir": "archive"},
         {"compacted_log_size_threshold": 0},
     ],
 )
@@ -239,3 +238,13 @@ async def test_a_node_that_was_removed_while_it_was_stopped_joins_at_the_second_
         async with open_node(2) as again:
             await again.ready(timeout=60)
             assert again.get_id() > old_id
+
+
+@pytest.mark.real
+async def test_a_node_with_the_argument_learner_joins_without_a_vote(tmp_path: Path) -> None:
+    one, two = free_address(), free_address()
+    voter = Raft.open(Tally(), address=one, cluster=one, data_dir=tmp_path / "1")
+    learner = Raft.open(Tally(), address=two, cluster=one, data_dir=tmp_path / "2", learner=True)
+    async with voter, learner:
+        await learner.ready(timeout=60)
+        await voter.wait(60).members([voter.get_id()], [learner.get_id()])

@@ -18,11 +18,12 @@ from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
 
-SETTINGS: dict[str, Any] = {
-    "archive_compacted_logs": True,
-    "snapshot_keep_entries": 0,
-    "compaction_batch_entries": 7,
-}
+SETTINGS: dict[str, Any] = {"snapshot_keep_entries": 0}
+
+
+@pytest.fixture(autouse=True)
+def small_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Config, "_compaction_batch_entries", 7)
 
 
 async def test_compacted_entries_are_archived(

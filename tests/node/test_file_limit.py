@@ -38,7 +38,7 @@ async def test_snapshots_fail_without_free_descriptors_and_the_node_continues(
 ) -> None:
     # The election timeout is 5 s, because a new leader could not accept the writer's connection.
     settings = {"snapshot_entries": 100, "snapshot_keep_entries": 10, "tick_interval": 0.5}
-    async with ProcessCluster(tmp_path, archive_compacted_logs=False, **settings) as cluster:
+    async with ProcessCluster(tmp_path, **settings) as cluster:
         await cluster.grow_to(3)
         writer = Writer([node.address for node in cluster.nodes], "w")
         writing = asyncio.create_task(writer.run())

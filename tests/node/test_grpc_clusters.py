@@ -86,7 +86,7 @@ async def test_proposals_of_the_maximum_size_from_followers_and_clients(tmp_path
     # busy machine, this takes longer than an election timeout of half a second.
     large = {
         "max_proposal_bytes": limit,
-        "max_grpc_message_bytes": limit + (1 << 20),
+        "max_message_bytes": limit + (1 << 20),
         "tick_interval": 0.3,
     }
     async with LocalCluster(tmp_path, PlainTally, **large) as cluster:

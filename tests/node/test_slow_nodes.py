@@ -206,7 +206,7 @@ async def test_large_proposals_leave_room_for_small_ones(cluster: SimulatedClust
     assert list(await propose_many(leader, 1, size=900, timeout=0.5)) == [DeadlineExceeded.__name__]
 
 
-@simulated(max_proposal_bytes=3 << 20, max_grpc_message_bytes=4 << 20)
+@simulated(max_proposal_bytes=3 << 20, max_message_bytes=4 << 20)
 async def test_entries_of_the_maximum_size(cluster: SimulatedCluster) -> None:
     """Bug 45: the entry is larger than max_size_per_msg. One more byte is rejected."""
     limit = 3 << 20

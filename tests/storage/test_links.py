@@ -45,7 +45,7 @@ def test_no_file_is_opened_through_a_link(
     for path in (data, archive, other):  # these can be links
         path.with_suffix(".real").mkdir()
         path.symlink_to(path.with_suffix(".real"))
-    config = Config(archive_compacted_logs=True, compacted_log_dir=archive)
+    config = Config(compacted_log_dir=archive)
 
     def create() -> None:
         with closing(open_backend(backend, data, config)) as storage:

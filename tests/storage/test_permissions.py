@@ -40,7 +40,7 @@ def expose(top: Path) -> None:
 def test_new_and_old_files_are_private(tmp_path: Path, backend: str) -> None:
     create = RocksDbStorage.create if backend == "rocksdb" else LmdbStorage.create
     path = tmp_path / "data"
-    config = Config(archive_compacted_logs=True, compacted_log_dir=tmp_path / "archive")
+    config = Config(compacted_log_dir=tmp_path / "archive")
     with closing(create(path, config)) as storage:
         fill(storage)
         open_archive(config, storage).append(make_entries(2, 5))

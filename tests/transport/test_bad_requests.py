@@ -31,7 +31,7 @@ METHODS: Final = {m.name: m for m in pb.DESCRIPTOR.services_by_name["RaftService
 MOST_PROPOSAL: Final = 1 << 16
 FAR: Final = (1 << 64) - 1
 NO_REQUEST: Final = b"\x0a\x7f\x00"
-#: Above Config.max_grpc_message_bytes.
+#: Above Config.max_message_bytes.
 OVERSIZED: Final = b"\x0a\x85\x80\x80\x04" + b"x" * (8 << 20)
 
 
@@ -195,7 +195,7 @@ CASES: Final = [(name, what, *row) for name, rows in REQUESTS.items() for what, 
 async def one_node() -> AsyncIterator[tuple[Raft, Target]]:
     address = free_address()
     config = make_config(
-        max_proposal_bytes=MOST_PROPOSAL, max_grpc_message_bytes=4 << 20, proposal_timeout=5.0
+        max_proposal_bytes=MOST_PROPOSAL, max_message_bytes=4 << 20, proposal_timeout=5.0
     )
     async with Raft.bootstrap(1, address, MemStorage.create(), Tally(), config) as raft:
         await raft.wait_for_leader(timeout=30)

@@ -131,7 +131,7 @@ class TestArguments:
             await remote._query(pb.QueryRequest(), 20)  # the unary call, for other languages
 
     async def test_a_result_above_the_limit(self, one: Running, remote: RemoteNode) -> None:
-        one.node.answer = bytes(Config().max_grpc_message_bytes)
+        one.node.answer = bytes(Config().max_message_bytes)
         with pytest.raises(errors.QueryFailed, match="does not fit into"):
             await remote.query(b"?", timeout=20)
 
@@ -145,7 +145,7 @@ class TestArguments:
     async def test_read_state(self, one: Running, remote: RemoteNode) -> None:
         one.node.answer = b"\x00the state"
         assert await remote.read_state(timeout=5) == b"\x00the state"
-        one.node.answer = bytes(Config().max_grpc_message_bytes)
+        one.node.answer = bytes(Config().max_message_bytes)
         with pytest.raises(
             errors.QueryFailed, match=r"ReadState has \d+ bytes and does not fit into"
         ):

@@ -117,7 +117,7 @@ class TestMessageStream:
         assert [m.index for m in one.node.received] == [7]
 
     async def test_a_message_larger_than_the_limit(self, machines: Machines) -> None:
-        config = Config(max_proposal_bytes=1 << 20, max_grpc_message_bytes=2 << 20)
+        config = Config(max_proposal_bytes=1 << 20, max_message_bytes=2 << 20)
         small = await machines.start(1, config=config)
         error = await self.answer(small, [bytes(3 << 20)])
         assert error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED

@@ -22,7 +22,7 @@ from tests.transport.fakes import CLUSTER, FakeNode, Machines, message
 pytestmark = pytest.mark.real
 
 MIB = 1 << 20
-SMALL = Config(max_proposal_bytes=MIB, max_grpc_message_bytes=2 * MIB)
+SMALL = Config(max_proposal_bytes=MIB, max_message_bytes=2 * MIB)
 
 
 def append(to: int, from_id: int, size: int) -> Message:
@@ -50,7 +50,7 @@ class TestCalls:
     async def test_a_request_above_the_limit_of_the_node(self, machines: Machines) -> None:
         one = await machines.start(1, config=SMALL)
         remote = connect(one.address, Config())
-        with pytest.raises(ProposalTooLarge, match=r"max_grpc_message_bytes.*vs. 2097152"):
+        with pytest.raises(ProposalTooLarge, match=r"max_message_bytes.*vs. 2097152"):
             await RpcClient.query(cast("RpcClient", remote), bytes(3 * MIB), timeout=20)
         await remote.close()
         assert one.node.calls == []
@@ -58,7 +58,7 @@ class TestCalls:
     async def test_a_request_above_the_limit_of_the_client(self, machines: Machines) -> None:
         one = await machines.start(1)
         remote = connect(one.address, SMALL)
-        with pytest.raises(ProposalTooLarge, match=r"max_grpc_message_bytes.*vs. 2097152"):
+        with pytest.raises(ProposalTooLarge, match=r"max_message_bytes.*vs. 2097152"):
             await RpcClient.query(cast("RpcClient", remote), bytes(3 * MIB), timeout=20)
         await remote.close()
 
@@ -66,7 +66,7 @@ class TestCalls:
         one = await machines.start(1)
         one.node.answer = bytes(3 * MIB)
         remote = connect(one.address, SMALL)
-        with pytest.raises(TransportError, match=r"the response .*max_grpc_message_bytes"):
+        with pytest.raises(TransportError, match=r"the response .*max_message_bytes"):
             await RpcClient.query(cast("RpcClient", remote), b"?", timeout=20)
         await remote.close()
 
@@ -75,14 +75,14 @@ class TestCalls:
     ) -> None:
         one = await machines.start(1, node=FullOfMetadata(1))
         remote = connect(one.address, SMALL)
-        with pytest.raises(OutcomeUnknown, match=r"the response .*max_grpc_message_bytes"):
+        with pytest.raises(OutcomeUnknown, match=r"the response .*max_message_bytes"):
             await remote.leave_joint(timeout=20)
         await remote.close()
 
     async def test_the_same_with_the_limit_of_the_node(self, machines: Machines) -> None:
         one = await machines.start(1, node=FullOfMetadata(1), config=SMALL)
         remote = connect(one.address, Config())
-        with pytest.raises(OutcomeUnknown, match=r"the response .*max_grpc_message_bytes"):
+        with pytest.raises(OutcomeUnknown, match=r"the response .*max_message_bytes"):
             await remote.leave_joint(timeout=20)
         await remote.close()
 
@@ -98,7 +98,7 @@ class TestProposals:
         with pytest.raises(ProposalTooLarge, match="8388608 here and 2097152 for"):
             await futures[1]
         assert [await futures[0], await futures[2]] == [b"re:a", b"re:b"]
-        with pytest.raises(ProposalTooLarge, match="max_grpc_message_bytes"):
+        with pytest.raises(ProposalTooLarge, match="max_message_bytes"):
             await remote.propose(bytes(3 * MIB), timeout=20)
         await remote.close()
 

@@ -156,7 +156,7 @@ async def test_a_slow_peer_fills_the_send_queue(machines: Machines) -> None:
 @pytest.mark.slow
 async def test_an_append_of_20_megabytes(machines: Machines) -> None:
     """The default limit of gRPC, 4 MB, would stop a cluster (swarmkit#2374, dgraph#396)."""
-    config = Config(max_grpc_message_bytes=32 << 20)
+    config = Config(max_message_bytes=32 << 20)
     one, two = await machines.start(1, config=config), await machines.start(2, config=config)
     one.knows(two)
     big = message(2, 1, 1)
@@ -183,9 +183,7 @@ async def test_a_message_beyond_the_limit_is_dropped_and_reported(
     machines: Machines, caplog: pytest.LogCaptureFixture
 ) -> None:
     mib = 1 << 20
-    config = Config(
-        max_proposal_bytes=mib, max_grpc_message_bytes=2 * mib, max_send_queue_bytes=2 * mib
-    )
+    config = Config(max_proposal_bytes=mib, max_message_bytes=2 * mib, max_send_queue_bytes=2 * mib)
     one, two = await machines.start(1, config=config), await machines.start(2)
     one.knows(two)
     big = message(2, 1, 1)
@@ -196,7 +194,7 @@ async def test_a_message_beyond_the_limit_is_dropped_and_reported(
     assert [m.index for m in two.node.received] == [2]
     assert one.node.unreachable == [2]
     # It is logged once, although Raft sends the message repeatedly.
-    assert caplog.text.count("max_grpc_message_bytes") == 1
+    assert caplog.text.count("max_message_bytes") == 1
 
 
 @pytest.mark.slow
@@ -206,11 +204,11 @@ async def test_the_largest_append_of_the_core(
     """With the smallest limit that Config allows. Entries of one byte have the most overhead."""
     settings = RaftConfig(max_size_per_msg=4 << 20)
     with pytest.raises(ConfigError, match="max_size_per_msg"):
-        Config(raft_config=settings, max_proposal_bytes=1 << 20, max_grpc_message_bytes=6 << 20)
+        Config(raft_config=settings, max_proposal_bytes=1 << 20, max_message_bytes=6 << 20)
     config = Config(
         raft_config=settings,
         max_proposal_bytes=1 << 20,
-        max_grpc_message_bytes=(6 << 20) + (1 << 19),
+        max_message_bytes=(6 << 20) + (1 << 19),
     )
     one, two = await machines.start(1, config=config), await machines.start(2, config=config)
     one.knows(two)

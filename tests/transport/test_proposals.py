@@ -102,7 +102,7 @@ async def test_a_proposal_needs_no_task(one: Running, remote: RemoteNode) -> Non
 
 
 async def test_large_and_small_proposals(machines: Machines) -> None:
-    config = Config(max_grpc_message_bytes=16 << 20)
+    config = Config(max_message_bytes=16 << 20)
     remote = connect((await machines.start(1, config=config)).address, config)
     sizes = [10, 3 << 20, 20, 15 << 20, 0, 900_000, 900_000]
     futures = [remote.propose(bytes(size), timeout=30) for size in sizes]
@@ -286,7 +286,7 @@ async def _outcome(future: asyncio.Future[bytes]) -> object:
 
 class TestLimits:
     async def test_a_proposal_beyond_the_limit(self, one: Running) -> None:
-        config = Config(max_proposal_bytes=1 << 20, max_grpc_message_bytes=2 << 20)
+        config = Config(max_proposal_bytes=1 << 20, max_message_bytes=2 << 20)
         remote = connect(one.address, config)
         with pytest.raises(ProposalTooLarge):
             await remote.propose(bytes(2 << 20), timeout=5)
@@ -329,7 +329,7 @@ class TestLimits:
         assert await asyncio.gather(*futures) == [b"done"] * 30
 
     async def test_the_error_for_a_result_above_the_limit(self, machines: Machines) -> None:
-        config = Config(max_proposal_bytes=1 << 20, max_grpc_message_bytes=2 << 20)
+        config = Config(max_proposal_bytes=1 << 20, max_message_bytes=2 << 20)
         one = await machines.start(1, config=config)
 
         def on_propose(data: bytes, future: asyncio.Future[bytes]) -> None:

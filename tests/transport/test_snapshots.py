@@ -37,7 +37,8 @@ from tests.transport.fakes import (
 
 pytestmark = pytest.mark.real
 
-SMALL_CHUNKS = Config(snapshot_chunk_bytes=1000)
+SMALL_CHUNKS = Config()
+SMALL_CHUNKS._snapshot_chunk_bytes = 1000
 
 
 @pytest.fixture
@@ -436,7 +437,7 @@ async def test_300_megabytes_are_sent_with_little_memory(
 ) -> None:
     """The default limit of 4 MB prevented new members (swarmkit#2374, cockroach#8275)."""
     size, chunk = 300 << 20, 1 << 20
-    one = await machines.start(1, config=Config(snapshot_chunk_bytes=chunk))
+    one = await machines.start(1)
     two = await machines.start(2, node=FakeNode(2, directory=tmp_path))
     one.knows(two)
     one.node.open_file = lambda: io.BufferedReader(_Zeros(size), chunk)

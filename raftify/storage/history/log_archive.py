@@ -1,4 +1,4 @@
-"""The archive of compacted entries (`Config.archive_compacted_logs`).
+"""The archive of compacted entries (`Config.compacted_log_dir`).
 
 A compaction deletes entries that a user may need later, for example for an audit. If the setting is
 on, the node first copies them to the archive with `LogArchive`. Tools read them with

@@ -198,12 +198,12 @@ class RecordStorage(StableStorage):
             raise TypeError(f"logger must be a logging.Logger, not {type(logger).__name__}")
         logger = line_logger(logger or logging.getLogger("raftify.storage"))
         path = user_path("log_dir", config.log_dir if log_dir is None else log_dir)
-        if config.archive_compacted_logs:
+        if config.compacted_log_dir is not None:
             reject_links(Path(config.compacted_log_dir), ARCHIVE_NAMES)
         directory = LogDirectory.open(path / name, lambda: open_environment(path / name, config))
         storage = cls(directory, config, logger)
         restrict(path, LOG_NAMES, logger)
-        if config.archive_compacted_logs:
+        if config.compacted_log_dir is not None:
             restrict(Path(config.compacted_log_dir), ARCHIVE_NAMES, logger)
         state = storage._state()
         logger.info(

@@ -94,6 +94,14 @@ def draw_run_config(
     )
 
 
+@dataclass(kw_only=True)
+class _NodeConfig(Config):
+    """Makes two constants variable, so that a small state can need many transactions and chunks."""
+
+    _compaction_batch_entries: int
+    _snapshot_chunk_bytes: int
+
+
 def draw_node_config(random: Random, run_config: RunConfig) -> Config:
     """Return random settings for one node.
 
@@ -121,7 +129,7 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         batch_append=random.random() < 0.3,
         priority=pick([0, 0, 0, 1, 5]),
     )
-    return Config(
+    return _NodeConfig(
         raft_config=raft,
         tick_interval=tick_interval,
         proposal_timeout=5.0,
@@ -133,14 +141,14 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         snapshot_interval=pick([0.0, 0.0, 3.0]),
         snapshot_bytes=pick([0, 5000]),
         snapshot_keep_entries=pick([0, 5, 100]),
-        compaction_batch_entries=pick([1, 16_384]),
-        snapshot_chunk_bytes=pick([64, MIB]),
+        _compaction_batch_entries=pick([1, 16_384]),
+        _snapshot_chunk_bytes=pick([64, MIB]),
         disk_stall_timeout=pick([0.5, 5.0]),
         snapshot_timeout=pick([5.0, 60.0]),
         max_proposal_bytes=pick([run_config.max_proposal_bytes, 4 * MIB]),
         max_pending_requests=pick([8, 65_536]),
         max_send_queue_bytes=pick([MIB // 16, 64 * MIB]),  # 4 or 4,096 messages
-        archive_compacted_logs=run_config.archive_logs,
+        compacted_log_dir="archive" if run_config.archive_logs else None,
         compacted_log_size_threshold=0
         if run_config.archive_logs
         else Config.compacted_log_size_threshold,

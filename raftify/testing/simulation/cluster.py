@@ -351,7 +351,7 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
             name: name of the client's machine in the network and in traces. By default, "client1"
                 and so on.
             timeout: default timeout of the client's calls in seconds.
-            spread_reads: turn on `Config.spread_reads` for this client.
+            spread_reads: see `RaftServiceClient`.
         """
         if not name:
             self._clients += 1
@@ -373,7 +373,8 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
         return create_client(
             addresses or [node.address for node in self.nodes.values()],
             timeout=timeout,
-            config=replace(self.config, spread_reads=True) if spread_reads else self.config,
+            spread_reads=spread_reads,
+            config=self.config,
             connect=connect,
             source=Random(f"{self.seed}/{name}"),
         )

@@ -295,7 +295,7 @@ class QueryServer:
         service, metadata = self._service, connection.metadata
         caller = authorize(service, QUERY, metadata, VerifiedCaller())
         self._limits.admit(caller, "queries")
-        own_limit = self._config.max_grpc_message_bytes
+        own_limit = self._config.max_message_bytes
         own_id = service.handshake().from_id
         connection.send_accepted(((ACCEPTED_KEY, str(own_id)), (LIMIT_KEY, str(own_limit))))
 

@@ -540,7 +540,7 @@ class _SnapshotSender(SnapshotQueue):
     def _read(self, file: BinaryIO, message: Message) -> bytes:
         assert message.snapshot is not None
         try:
-            return file.read(min(_CHUNK_BYTES, self._transport.config.snapshot_chunk_bytes))
+            return file.read(min(_CHUNK_BYTES, self._transport.config._snapshot_chunk_bytes))
         except (StorageCorrupted, OSError) as error:
             self._transport.service.report_damaged_snapshot(message.snapshot, error)
             raise StorageCorrupted(f"cannot read the snapshot file: {error}") from error

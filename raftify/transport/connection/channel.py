@@ -97,8 +97,8 @@ def _common(config: Config) -> _Options:
     """Return the options that channels and servers share."""
     return (
         # For both directions on both ends. The default for receiving is 4 MB.
-        ("grpc.max_send_message_length", config.max_grpc_message_bytes),
-        ("grpc.max_receive_message_length", config.max_grpc_message_bytes),
+        ("grpc.max_send_message_length", config.max_message_bytes),
+        ("grpc.max_receive_message_length", config.max_message_bytes),
         ("grpc.keepalive_time_ms", _KEEPALIVE_TIME_MS),
         ("grpc.keepalive_timeout_ms", _KEEPALIVE_TIMEOUT_MS),
         # Another ping in progress delays the keepalive ping. Its default timeout is one minute.
@@ -244,12 +244,12 @@ def create_server(
 
 def payload_limit(config: Config) -> int:
     """Return the maximum payload of a gRPC message in bytes."""
-    return max_payload_bytes(config.max_grpc_message_bytes)
+    return max_payload_bytes(config.max_message_bytes)
 
 
 def max_reassembled_bytes(config: Config) -> int:
     """Return the maximum size of a batch that is split into several gRPC messages."""
-    return max(config.max_send_queue_bytes, config.max_grpc_message_bytes)
+    return max(config.max_send_queue_bytes, config.max_message_bytes)
 
 
 def max_payload_bytes(message_bytes: int) -> int:

@@ -230,7 +230,7 @@ def error_of_call(error: grpc.aio.AioRpcError, address: str, *, is_mutation: boo
 
 def _too_large(error: grpc.aio.AioRpcError, where: str, *, is_mutation: bool) -> RaftifyError:
     """Return the error for a request or a response that exceeded gRPC's message limit."""
-    limit = f"see Config.max_grpc_message_bytes of both ({error.details()})"
+    limit = f"see Config.max_message_bytes of both ({error.details()})"
     if any(words in (error.details() or "") for words in _REQUEST_TOO_LARGE):
         return ProposalTooLarge(
             f"the request exceeds the message limit of this program or of the {where}: {limit}"

@@ -268,7 +268,7 @@ class ProposeSession:
         if len(result) > self._message_limit:
             return OutcomeUnknown(
                 f"the entry was applied, but its result of {len(result)} bytes exceeds "
-                "Config.max_grpc_message_bytes of the node or of the client"
+                "Config.max_message_bytes of the node or of the client"
             )
         if self._window.drops_large_results:
             return OutcomeUnknown(

@@ -219,7 +219,7 @@ class RaftServicer(RaftServiceServicer):
         """Send the initial metadata that accepts a stream, with this node's message limit."""
         metadata: Metadata = (
             (ACCEPTED_KEY, str(self._own_id())),
-            (LIMIT_KEY, str(self._config.max_grpc_message_bytes)),
+            (LIMIT_KEY, str(self._config.max_message_bytes)),
         )
         sending = asyncio.ensure_future(context.send_initial_metadata(metadata))
         try:
@@ -372,7 +372,7 @@ class RaftServicer(RaftServiceServicer):
             with self._until_revoked(context):
                 await self.send_accepted(context)
                 limit = negotiated_message_bytes(
-                    context.invocation_metadata(), self._config.max_grpc_message_bytes
+                    context.invocation_metadata(), self._config.max_message_bytes
                 )
                 session = create(
                     self._service.api,

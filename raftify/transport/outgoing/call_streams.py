@@ -129,7 +129,7 @@ class ProposalStream:
         #: The node's applied index in its latest message of results; see `NodeApi.applied_index`.
         self.applied_index = 0
         #: The size of the largest message that both ends accept. The node sends its limit.
-        self._max_bytes = config.max_grpc_message_bytes
+        self._max_bytes = config.max_message_bytes
         #: The bytes of the largest proposal by the settings of this end alone.
         self._own_limit = max_payload_bytes(self._max_bytes)
         self._last_id = 0
@@ -187,8 +187,8 @@ class ProposalStream:
 
     def _too_large(self, data: bytes) -> ProposalTooLarge:
         return ProposalTooLarge(
-            f"the {self._ITEM} has {len(data)} bytes and exceeds Config.max_grpc_message_bytes, "
-            f"which is {self._config.max_grpc_message_bytes} here and {self._max_bytes} for the "
+            f"the {self._ITEM} has {len(data)} bytes and exceeds Config.max_message_bytes, "
+            f"which is {self._config.max_message_bytes} here and {self._max_bytes} for the "
             f"node at {self._address}"
         )
 
@@ -238,7 +238,7 @@ class ProposalStream:
             RaftifyError: the error for the proposals that were not sent.
         """
         stub = await self._dialer.stub(timeout=self._config.request_timeout)
-        limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
+        limit = (LIMIT_KEY, str(self._config.max_message_bytes))
         call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, limit))
         reading: asyncio.Task[None] | None = None
         pacer, receipts = Pacer(self._wake.set), Receipts(self._wake.set)
@@ -249,9 +249,7 @@ class ProposalStream:
             async with asyncio.timeout(max(patience, self._config.request_timeout)):
                 answer = await call.initial_metadata()
             if is_accepted(answer):
-                self._max_bytes = negotiated_message_bytes(
-                    answer, self._config.max_grpc_message_bytes
-                )
+                self._max_bytes = negotiated_message_bytes(answer, self._config.max_message_bytes)
                 reading = asyncio.get_running_loop().create_task(
                     self._read(call, pacer, receipts), name=f"raftify-results-{self._address}"
                 )
@@ -279,7 +277,7 @@ class ProposalStream:
                 # gRPC would report the end of the call to the next loop, which logs an exception.
                 await asyncio.sleep(CANCEL_SECONDS)
             # Forget the limit of the node, because it may restart with other settings.
-            self._max_bytes = self._config.max_grpc_message_bytes
+            self._max_bytes = self._config.max_message_bytes
         self._on_broken(error)
 
     async def _write(

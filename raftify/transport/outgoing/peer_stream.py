@@ -200,7 +200,7 @@ class PeerStream:
         self._pacer = Pacer(self._queue.filled.set, max_pause=config.election_timeout / 2)
         self._receipts = Receipts(self._queue.filled.set)
         #: The size of the largest gRPC message that both ends accept. The peer sends its limit.
-        self._max_bytes = config.max_grpc_message_bytes
+        self._max_bytes = config.max_message_bytes
         self._closing = False
         #: True if the peer has ever accepted a stream. It selects the wording of the log.
         self._was_connected = False
@@ -330,7 +330,7 @@ class PeerStream:
             answer = await call.initial_metadata()
         if not is_accepted(answer):
             return False
-        self._max_bytes = negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
+        self._max_bytes = negotiated_message_bytes(answer, self._config.max_message_bytes)
         return True
 
     async def _send_batches(self, call: _Call) -> None:
@@ -390,12 +390,12 @@ class PeerStream:
             self._too_large_logged_at = now
             self._logger.error(
                 "dropped a %s message of %d bytes for %s: it exceeds Config.max_send_queue_bytes "
-                "(%d) and Config.max_grpc_message_bytes (%d); increase one of them on all nodes",
+                "(%d) and Config.max_message_bytes (%d); increase one of them on all nodes",
                 message.msg_type.name,
                 size,
                 self._name,
                 self._config.max_send_queue_bytes,
-                self._config.max_grpc_message_bytes,
+                self._config.max_message_bytes,
             )
 
     def _on_dropped(self) -> None:

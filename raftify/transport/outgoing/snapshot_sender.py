@@ -280,9 +280,9 @@ class SnapshotSender(SnapshotQueue):
             raise StreamEnded
         await _write(call, first_chunk(message))
         max_chunk_bytes = max_payload_bytes(
-            negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
+            negotiated_message_bytes(answer, self._config.max_message_bytes)
         )
-        chunk_bytes = min(self._config.snapshot_chunk_bytes, max_chunk_bytes)
+        chunk_bytes = min(self._config._snapshot_chunk_bytes, max_chunk_bytes)
         offset = 0
         while file is not None:
             data, crc32 = await run_in_pool(None, file.read, chunk_bytes)

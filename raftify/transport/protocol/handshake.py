@@ -79,7 +79,7 @@ VERSION_KEY: Final = "raftify-program-version"
 MAX_VERSION_BYTES: Final = 256
 #: In the initial metadata of the response: the id of the node that accepted the handshake.
 ACCEPTED_KEY: Final = "raftify-accepted-by"
-#: The largest message that the sender of the metadata accepts (`Config.max_grpc_message_bytes`). It
+#: The largest message that the sender of the metadata accepts (`Config.max_message_bytes`). It
 #: is in the initial metadata of a response, and in the request of a stream of proposals or queries.
 LIMIT_KEY: Final = "raftify-max-message-bytes"
 #: In the trailing metadata of a stream of proposals or queries: the id of the last item that the

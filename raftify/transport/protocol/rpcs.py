@@ -86,7 +86,7 @@ class Rpc(Generic[Q, A]):
         roles: the callers that may make the call; see `authorization.authorize`.
         is_mutation: the call may have taken effect if its response is lost.
         has_payload: the request carries an entry or a query, so it may be as large as
-            `Config.max_grpc_message_bytes`. Other requests are limited to 256 KiB.
+            `Config.max_message_bytes`. Other requests are limited to 256 KiB.
         any_cluster: also serve callers of another cluster with the same name. A handshake is
             ignored, so no caller has the role of a member.
         for_leader: only the leader can process the request. Other members forward it if a client
@@ -158,7 +158,7 @@ class Rpc(Generic[Q, A]):
             kind = OutcomeUnknown if self.is_mutation else QueryFailed
             raise kind(
                 f"the response to {self.name} has {size} bytes and does not fit into "
-                f"Config.max_grpc_message_bytes ({config.max_grpc_message_bytes})"
+                f"Config.max_message_bytes ({config.max_message_bytes})"
             )
         return response
 

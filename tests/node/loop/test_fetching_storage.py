@@ -72,7 +72,7 @@ async def test_a_restarted_node_applies_entries_when_they_are_fetched(
     assert max(reads.values()) > 3
 
 
-@simulated(1, archive_compacted_logs=True, snapshot_keep_entries=0)
+@simulated(1, compacted_log_dir="archive", snapshot_keep_entries=0)
 async def test_entries_that_cannot_be_archived_yet_are_compacted_later(
     cluster: SimulatedCluster[Tally], monkeypatch: pytest.MonkeyPatch
 ) -> None:

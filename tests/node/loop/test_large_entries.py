@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.real]
 MIB: Final = 1 << 20
 LARGE: Final[dict[str, Any]] = {
     "max_proposal_bytes": 16 * MIB,
-    "max_grpc_message_bytes": 32 * MIB,
+    "max_message_bytes": 32 * MIB,
 }
 #: Copying large entries takes long, so this election timeout is longer than in other tests.
 SLOW_ELECTIONS: Final[dict[str, Any]] = {

@@ -73,7 +73,7 @@ HELD: Final[dict[Attack, Held]] = {
 def max_increase_mib(attack: Attack) -> int:
     """Return by how many MiB the memory of a node may increase during an attack."""
     held = HELD.get(attack, Held())
-    limit = (min(held.messages, _MAX_MESSAGES) + _PARSING_FACTOR) * CONFIG.max_grpc_message_bytes
+    limit = (min(held.messages, _MAX_MESSAGES) + _PARSING_FACTOR) * CONFIG.max_message_bytes
     limit += held.queues * CONFIG.max_send_queue_bytes + held.connections * _CONNECTION_BYTES
     return (limit + _FRAGMENTATION) // MIB
 

@@ -33,7 +33,7 @@ from tests.support.attacks.target import LEARNER_IDS, Call, Target
 
 MIB = 1 << 20
 #: Message sizes just below and just above the limit, and far above it.
-_BELOW_LIMIT = Config().max_grpc_message_bytes - MIB // 8
+_BELOW_LIMIT = Config().max_message_bytes - MIB // 8
 _ABOVE_LIMIT, _FAR_ABOVE_LIMIT = _BELOW_LIMIT + MIB // 4, 64 * MIB
 #: Number of pieces of 1 MiB that exceeds the limit of an incomplete batch.
 _TOO_MANY_PIECES = Config().max_send_queue_bytes // MIB + 5

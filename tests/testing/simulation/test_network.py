@@ -204,8 +204,11 @@ def test_a_client_finds_the_leader_or_raises() -> None:
     run(scenario)
 
 
-def test_a_snapshot_is_transferred_in_chunks_despite_faults() -> None:
-    config = Config(snapshot_keep_entries=0, snapshot_chunk_bytes=500, snapshot_entries=0)
+def test_a_snapshot_is_transferred_in_chunks_despite_faults(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Config, "_snapshot_chunk_bytes", 500)
+    config = Config(snapshot_keep_entries=0, snapshot_entries=0)
 
     async def scenario(cluster: SimulatedCluster[Tally]) -> None:
         await cluster.start(3)

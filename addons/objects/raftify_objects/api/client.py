@@ -34,7 +34,7 @@ class Client(StateCaller[S]):
         cluster: `host:port` of one or more members, as a list or as a string with commas. By
             default from RAFTIFY_ADDRESS. Without both, only the `with` block and the calls raise
             ConfigError. So a test can import the client's module, and use a `MemoryCluster`.
-        secret, insecure, config: see `create_client`.
+        secret, insecure, spread_reads, config: see `create_client`.
         administrator: allow calls of internal commands, for the script of an operator. With TLS,
             each `call` then raises PermissionDenied unless the certificate has that role.
 
@@ -50,6 +50,7 @@ class Client(StateCaller[S]):
         cluster: str | Iterable[str] | None = None,
         secret: Secrets | None = None,
         insecure: bool = False,
+        spread_reads: bool = False,
         config: Config | None = None,
         administrator: bool = False,
     ) -> None:
@@ -60,7 +61,7 @@ class Client(StateCaller[S]):
         #: None if the client has no address.
         self._client: RaftServiceClient | None = None
         if cluster is not None or os.environ.get("RAFTIFY_ADDRESS"):
-            self._client = create_client(cluster, config=config)
+            self._client = create_client(cluster, spread_reads=spread_reads, config=config)
             self._connect(self._client, is_administrator=administrator)
 
     def _connected(self) -> tuple[Raft | RaftServiceClient, Session]:

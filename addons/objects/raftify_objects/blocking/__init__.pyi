@@ -29,6 +29,7 @@ class Client(Generic[S]):
         cluster: str | Iterable[str] | None = None,
         secret: Secrets | None = None,
         insecure: bool = False,
+        spread_reads: bool = False,
         config: Config | None = None,
         administrator: bool = False,
     ) -> None: ...
@@ -83,6 +84,7 @@ class Node(Generic[S]):
         initial_size: int | None = None,
         name: str | None = None,
         create: bool = True,
+        learner: bool = False,
         rejoin: bool = False,
         listen_address: str | None = None,
         peer_address: str | None = None,

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from addons.objects.tests.support.states import Members, SimulatedClient, replicated
+from raftify.client.spread_reads import SpreadReads
 from raftify.errors import DeadlineExceeded, OutcomeUnknown, ProposalDropped, is_retryable
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.process import CURRENT
@@ -87,14 +88,14 @@ async def test_a_query_stops_only_one_member(members: Members, fault: str, stale
 
 
 @pytest.mark.parametrize("fault", ["crash", "pause"])
-@replicated(Shop, spread_reads=True)
+@replicated(Shop)
 async def test_a_query_that_stops_a_follower_does_not_reach_the_leader(
     members: Members, fault: str
 ) -> None:
     victims = plant_bug(members, fault)
     async with connected(members, victims) as client:
+        client.client._spread = SpreadReads(client.client._endpoints, client.client._random)
         await client.read(Shop.healthy)
-        assert client.client._spread is not None
         follower = (await members.roles())[1]
         client.client._spread._address = follower.address
         with pytest.raises(ProposalDropped, match="raftify-cli serve"):

@@ -264,7 +264,7 @@ async def test_a_result_that_is_too_large_for_a_client_stays_in_the_child(
         return decode(data)
 
     monkeypatch.setattr(queries, "_decode_reply", record)
-    size = node._config.max_grpc_message_bytes + 1
+    size = node._config.max_message_bytes + 1
     async with Client(Library, cluster=node.monitor.address) as client:
         with pytest.raises(QueryFailed, match="does not fit"):
             await client.read(Library.zeros, size)
