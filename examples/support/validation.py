@@ -10,9 +10,9 @@ from typing import Any, Final
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 
-from examples.support.program import default_raft_addr
+from examples.support.program import default_raft_addr, split_address
 from examples.support.web import read_body
-from raftify import Address, Peer, Peers
+from raftify import Peer, Peers
 from raftify.errors import ConfigError
 
 MAX_BODY_BYTES: Final = 2 << 20
@@ -91,7 +91,7 @@ def parse_peer(value: Any, *, has_one_port: bool) -> Peer:
         raise bad_request("an address must be a string")
     try:
         for address in addresses:
-            Address.parse(address)
+            split_address(address)
         http_addr = addresses[-1]
         is_given = has_one_port or len(addresses) == 2
         raft_addr = addresses[0] if is_given else default_raft_addr(http_addr)

@@ -21,12 +21,11 @@ import asyncio
 from collections.abc import Sequence
 
 from raftify.api.node import RaftNode
-from raftify.client import create_client
+from raftify.client.client import InternalClient
 from raftify.cluster.join import ask_to_join
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
-    ConfigError,
     DeadlineExceeded,
     JoinRejected,
     NodeStopped,
@@ -35,7 +34,7 @@ from raftify.errors import (
     PendingConfChange,
 )
 from raftify.errors.arguments import check_bool, seconds
-from raftify.errors.effects import EarlierEffect
+from raftify.errors.effects import EarlierEffect, write_in_progress
 from raftify.errors.timeouts import naming_timeout
 from raftify.node.state import NodeState
 from raftify.peers import ClusterJoinTicket, Peer
@@ -68,11 +67,12 @@ async def join(
     request = asyncio.create_task(_add_nodes(node, tickets, own, deadline))
     request.add_done_callback(lambda _: state.notify())
     try:
-        await state.wait_forever_until(request.done)
+        with write_in_progress():
+            await state.wait_forever_until(request.done)
     finally:
         await settle(request)
     request.result()
-    with naming_timeout(timeout):
+    with write_in_progress(), naming_timeout(timeout):
         await state.wait_until(
             lambda: state.membership.is_member(state.node_id),
             timeout=deadline.remaining(),
@@ -94,12 +94,12 @@ def _find_own_ticket(state: NodeState, tickets: Sequence[ClusterJoinTicket]) -> 
 
     Raises:
         JoinRejected: there is none, or a ticket is for another cluster or address.
-        ConfigError: `tickets` is not a list of tickets.
+        TypeError: `tickets` is not a list of tickets.
     """
     if not isinstance(tickets, Sequence) or not all(
         isinstance(ticket, ClusterJoinTicket) for ticket in tickets
     ):
-        raise ConfigError(
+        raise TypeError(
             f"join_cluster takes a list of tickets from Raft.request_id, not {tickets!r:.60}"
         )
     own = [ticket for ticket in tickets if ticket.reserved_id == state.node_id]
@@ -128,12 +128,8 @@ async def _add_nodes(
     others = [Peer(t.reserved_id, t.raft_addr) for t in tickets if t.reserved_id != own.reserved_id]
     known = [own.leader_addr, *(peer.address for peer in own.peers.values())]
     addresses = list(dict.fromkeys(a for a in known if a and a != own.raft_addr))
-    async with create_client(
-        addresses,
-        cluster_id=own.cluster_id,
-        config=node.config,
-        connect=node.connect,
-        source=node.random,
+    async with InternalClient(
+        node.connect, node.random, addresses, cluster_id=own.cluster_id, config=node.config
     ) as client:
         with EarlierEffect() as earlier:
             while True:
@@ -171,7 +167,8 @@ async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
     # `pending_leave_calls` is not decremented: even if the rest of this call fails, the removal was
     # requested, so it is not an error when the node stops because of it.
     if not force:
-        await _wait_for_confirmation(node, deadline)
+        with write_in_progress():
+            await _wait_for_confirmation(node, deadline)
     await node.quit(handover=False)
 
 
@@ -193,7 +190,7 @@ async def _remove_self(
         except (OutcomeUnknown, PendingConfChange, NoLeader) as error:
             if isinstance(error, OutcomeUnknown):
                 earlier.done = f"an earlier attempt may have removed node {node_id}"
-            if node.state.membership.was_removed(node_id):
+            if node.state.membership.was_removed(node_id) or node.state.removal_confirmed:
                 # Do not repeat the request: a removed node may not learn of a new leader.
                 return
             # Repeating the request is safe: removing a node again has no effect.

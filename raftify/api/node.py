@@ -17,9 +17,10 @@ not use it directly, but through `Raft`.
 Example: the program calls `quit` on the leader. The node tries to transfer its leadership, waits
 for the results of the writes that it has forwarded and of the proposals in its log, and finishes
 the queued writes to that log. It fails the other proposals with NotLeader, so that their callers
-try another node. It fails the remaining requests with NodeStopped, and stops its transport. The
-applier gets some time for the committed entries, and `StopSnapshot` saves the state unless the
-state machine has its own files. Then the node closes the storage, and `run` returns.
+try another node. The remaining writes get OutcomeUnknown, and the other requests NodeStopped. The
+node then stops its transport. The applier gets some time for the committed entries, and
+`StopSnapshot` saves the state unless the state machine has its own files. Then the node closes the
+storage, and `run` returns.
 
 If `apply` raises instead, the node omits the transfer, the wait for the writes and the snapshot,
 and `run` raises the StateMachineError. A rejection by the cluster, such as NodeRemoved, is raised
@@ -197,7 +198,7 @@ class RaftNode(Generic[Machine_co]):
         state = NodeState(identity, address, self.storage.membership(), cluster.name)
         state.state_machine = self.state_machine
         state.peer_address = cluster.peer_address
-        state.initial_role = InitialRole.LEARNER if self.config.learner else InitialRole.VOTER
+        state.initial_role = InitialRole.LEARNER if cluster.is_learner else InitialRole.VOTER
         if self.state_machine.entry_type is not None:
             state.entry_classes = EntryClasses(self.state_machine.entry_type)
         attributes = extension_attributes(self.state_machine)

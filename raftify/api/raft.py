@@ -8,6 +8,7 @@ There are two ways to create a node. `bootstrap` takes an id and a storage, as i
 `open` takes a directory and the addresses of the cluster, and the node finds its id itself.
 
 The calls that change the membership are in `MembershipChanges`, which the client also has.
+The rare calls are in `NodeAdmin`.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from random import Random
 from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from raftify.api import join_leave
+from raftify.api.admin import NodeAdmin
 from raftify.api.arguments import (
     check_bootstrap,
     check_machine,
@@ -50,7 +52,6 @@ from raftify.callers import response_bytes
 from raftify.client import create_client
 from raftify.client.membership import MembershipChanges, first_members
 from raftify.client.payloads import decode_results, only_results, payload, payloads
-from raftify.client.payloads import message as checked_message
 from raftify.client.session import Session
 from raftify.cluster.open_store import (
     bootstrap_settings,
@@ -60,7 +61,7 @@ from raftify.concurrency.tasks import Deadline, InterruptedBlock, run_shielded
 from raftify.config import Config
 from raftify.config.config import initial_peers_of
 from raftify.config.protection import Secrets, with_arguments
-from raftify.core.types import INVALID_ID, Message
+from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -73,12 +74,10 @@ from raftify.errors import (
     StorageLocked,
     is_retryable,
 )
-from raftify.errors.arguments import as_list, check_bool, check_int, seconds, user_path
+from raftify.errors.arguments import as_list, check_bool, seconds, user_path
 from raftify.errors.text import line_logger
 from raftify.errors.timeouts import without_timeout
-from raftify.health.report import EntryDecoder, with_decoded
 from raftify.node.extension import Extension
-from raftify.node.state import RuntimeConfig
 from raftify.peers import (
     ClusterJoinTicket,
     Membership,
@@ -96,18 +95,15 @@ from raftify.storage.key_value.interface import Backend
 from raftify.transport.interface import NodeApi, Transport
 from raftify.transport.own_network.call import Network
 from raftify.transport.own_network.transport import NetworkTransport
-from raftify.transport.protocol.handshake import validate_unary_message
 from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
-from raftify.wire.report import Metrics, NodeReport, RunningState
+from raftify.wire.report import Metrics, RunningState
 
 T = TypeVar("T")
 
 #: The number of sessions that the program registers at the same time. The cluster forgets a new
 #: session after about 16,000 further registrations, which must not happen before its first request.
 _MAX_REGISTRATIONS: Final = 1024
-#: Seconds between two warnings about failures of `propose_nowait`. An outage fails each proposal.
-_WARNING_SECONDS: Final = 10.0
 
 
 class Raft(MembershipChanges, Generic[Machine_co]):
@@ -120,6 +116,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
     Every call that waits has a deadline: its `timeout` in seconds, or a default from `Config`.
     Cancelling a call ends the waiting. A request that was already sent may still take effect.
+    An argument of a wrong type raises TypeError, and a wrong value raises ConfigError.
     """
 
     def __init__(
@@ -142,8 +139,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         #: Cancels the `async with` block if `_task` fails.
         self._block: InterruptedBlock | None = None
         self._registrations = asyncio.Semaphore(_MAX_REGISTRATIONS)
-        #: The time of the event loop from which a failure of `propose_nowait` is logged again.
-        self._next_warning = 0.0
 
     @classmethod
     def _of(cls, node: RaftNode[Machine_co]) -> Self:
@@ -253,6 +248,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         initial_size: int | None = None,
         name: str | None = None,
         create: bool = True,
+        learner: bool = False,
         rejoin: bool = False,
         listen_address: str | None = None,
         peer_address: str | None = None,
@@ -293,6 +289,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 disk change. Set it at the first start. The default is the name in the member
                 certificate, or else the address.
             create: False if this node must only join.
+            learner: join as a learner and stay one: the node has all data, but no vote. It never
+                creates a cluster. An operator can promote it.
             rejoin: if an operator removed this node, keep its old data in a subdirectory, and join
                 with a new id. A node that was stopped during its removal first learns of it from
                 the others: it stops with NodeRemoved, and joins at the next start. Remove the
@@ -319,7 +317,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         config = with_arguments(config, secret, insecure=insecure)
         logger = line_logger(logging.getLogger("raftify"))
         own = check_machine("address", address, "state_machine", state_machine)
-        settings = cluster_settings(address, cluster, initial_size, name, create=create)
+        settings = cluster_settings(
+            address, cluster, initial_size, name, create=create, learner=learner
+        )
         config = node_config(config, [own, listen_address, *settings.addresses])
         transport = create_transport(own, listen_address, peer_address, network, config, logger)
         name = machine_name(settings.name, config)
@@ -364,7 +364,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
     async def ready(self, *, timeout: float | None = None) -> None:
         """Wait until this node belongs to a cluster with a leader and has caught up.
 
-        A node that joins is a voter then, unless it has `Config.learner`. If it replaces a lost
+        A node that joins is a voter then, unless it has `learner=True`. If it replaces a lost
         disk, the old id no longer counts for the quorum, so another member can stop.
 
         Args:
@@ -489,8 +489,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         most one election timeout. From this call on, the node accepts no leader transfer.
         The proposals that it has appended get their results, unless it applies no entry for an
         election timeout, or needs more than `Config.shutdown_timeout`. Clients and other members
-        send the proposals that it has not appended to another node. Other pending calls fail
-        with NodeStopped. The node then takes a snapshot for its next start, within the same limit.
+        send the proposals that it has not appended to another node. An interrupted write raises
+        OutcomeUnknown. Other pending calls had no effect, and raise NodeStopped. The node then
+        takes a snapshot for its next start, within the same limit.
         Returns when the port, the threads and the storage are released. Cancelling this call does
         not prevent the stop.
 
@@ -520,12 +521,12 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
         Raises:
             ConfChangeRejected: this is the last voter (use `quit`), or the removal needs `force`,
-                or the configuration is joint until `leave_joint` is called.
+                or the configuration is joint until `admin.leave_joint` is called.
             NoLeader: no leader accepted the removal within `timeout`. The node keeps running.
             OutcomeUnknown: the removal may take effect. The node keeps running until then.
             DeadlineExceeded: the node was removed, but a majority has not confirmed it within
                 `timeout`. The node keeps running until then, and `run` returns without an error.
-            NodeStopped: the node stopped for another reason.
+            NodeStopped: the node stopped before it requested the removal.
         """
         await join_leave.leave(self._node, timeout=timeout, force=force)
 
@@ -607,9 +608,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
 
         Raises:
             PermissionDenied: TLS separates roles, so a new node can add only itself.
-            ConfigError: `tickets` is not a list of tickets.
+            TypeError: `tickets` is not a list of tickets.
             JoinRejected: a ticket is for another cluster or node, or its id was removed.
-            NodeStopped: this node stopped; the message has the cause.
+            NodeStopped: this node stopped before it sent the request; the message has the cause.
             NoLeader: no leader accepted the change within `timeout` seconds.
             OutcomeUnknown: the nodes may have been added, possibly only as learners.
         """
@@ -689,9 +690,10 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             RejectEntry: `apply` rejected the entry.
             UnsupportedCommand: a member's `entry_type` cannot decode it. Nothing was appended.
             ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
-            OutcomeUnknown (also as DeadlineExceeded): the entry may or may not take effect.
+            OutcomeUnknown (also as DeadlineExceeded): the entry may or may not take effect. If a
+                stop has interrupted the call, the `__cause__` is NodeStopped.
             LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
-            NodeStopped: this node stopped.
+            NodeStopped: this node is not running. Nothing was appended.
         """
         if isinstance(data, AbstractLogEntry):
             call = self.propose(
@@ -767,7 +769,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             return_exceptions: return the error of a failed entry in the place of its result.
 
         Raises:
-            ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+            TypeError: an element is neither bytes nor an entry. Nothing was proposed.
             RaftifyError: an error of `propose`, if all entries have failed with its class.
             OutcomeUnknown: other failures. The entries are no transaction, so some of them can
                 have taken effect. The first error is the `__cause__`.
@@ -780,36 +782,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         results = await self._node.context.latencies.write.measure_many(proposing)
         decode_results(requests, results)
         return results if return_exceptions else only_results(results)
-
-    def propose_nowait(
-        self, data: bytes | AbstractLogEntry[Result], *, timeout: float | None = None
-    ) -> asyncio.Future[Result]:
-        """Replicate one entry without waiting. The future has the result or error of `propose`.
-
-        The future may be ignored. So the node also logs a failure, at most once in ten seconds.
-        Call this method on the node's event loop, and from other threads
-        `asyncio.run_coroutine_threadsafe(raft.propose(...))`.
-        """
-        wanted = payload(data)
-        timeout = seconds(timeout, self._node.config.proposal_timeout)
-        self._node.state.check_loop()
-
-        async def propose() -> Result:
-            return await decoded(data, self.propose(wanted, timeout=timeout))
-
-        task = asyncio.get_running_loop().create_task(propose())
-        self._node.context.background.add(task)
-        task.add_done_callback(self._log_failure)
-        return task
-
-    def _log_failure(self, proposal: asyncio.Future[Any]) -> None:
-        error = None if proposal.cancelled() else proposal.exception()
-        if error is not None and (now := proposal.get_loop().time()) >= self._next_warning:
-            self._next_warning = now + _WARNING_SECONDS
-            # The text of RejectEntry can contain data, so the line has only the class.
-            self._node.context.logger.warning(
-                "an entry of propose_nowait failed with %s", type(error).__name__
-            )
 
     def session(self) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates."""
@@ -863,7 +835,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
                 node has never had data: the call then waits for the data, or raises NoLeader.
 
         Raises:
-            ConfigError: `data` is neither bytes nor an object of `query_type`.
+            TypeError: `data` is neither bytes nor an object of `query_type`.
             QueryFailed: the state machine has no `query`, or `query` raised an exception. The node
                 continues.
             ProposalDropped: this node builds its damaged state again. Retry later.
@@ -918,13 +890,14 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             timeout: seconds; by default `Config.proposal_timeout`.
 
         Raises:
-            ConfigError: `function` is not such a function.
+            TypeError: `function` is not callable.
+            ConfigError: `function` breaks one of these rules.
             NoLeader, DeadlineExceeded: no result within `timeout`.
             Overloaded: `Config.max_pending_requests` reads are waiting.
             NodeStopped: this node stopped.
         """
         if not callable(function):
-            raise ConfigError(f"expected a function of the state machine, not {function!r:.60}")
+            raise TypeError(f"expected a function of the state machine, not {function!r:.60}")
         node = self._node
         timeout = seconds(timeout, node.config.proposal_timeout)
         call = partial(function, node.state_machine)
@@ -984,10 +957,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         node.context.addresses.add_peers(peers)
         return node.state.membership.redacted()
 
-    def get_cluster_size(self) -> int:
-        """Return the number of members, including learners."""
-        return len(self._node.state.membership.member_ids())
-
     async def _ask_leader(
         self,
         request: Callable[[NodeApi, float], Awaitable[T]],
@@ -1000,7 +969,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             request,
             timeout=timeout,
             what=what,
-            repeatable=repeatable,
             wait_for_apply=not repeatable,  # the repeatable requests only read
         )
 
@@ -1040,30 +1008,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         await state.wait_until(has_leader, timeout=timeout, what="an election")
         return leader_id
 
-    async def transfer_leader(
-        self, node_id: int | None = None, *, timeout: float | None = None
-    ) -> int:
-        """Transfer leadership to another voter; return its id when it leads (thesis section 3.10).
-
-        If the call is cancelled, the transfer may still happen.
-
-        Args:
-            node_id: the new leader; by default a healthy voter that has caught up.
-            timeout: seconds; by default `Config.conf_change_request_timeout`.
-
-        Raises:
-            ConfigError: `node_id` is not a valid id.
-            ConfChangeRejected: the node is not a voter or is stopping, or no other voter is active.
-            OutcomeUnknown: the node did not become leader within an election timeout. It may still
-                do so, or another node was elected.
-            NoLeader: the cluster has no leader.
-        """
-        node = self._node
-        if node_id is not None:
-            check_node_id(node_id)
-        timeout = seconds(timeout, node.config.conf_change_request_timeout)
-        return await node.leader.transfer_leader(node_id or INVALID_ID, timeout=timeout)
-
     def on_leader_change(
         self, start: LeaderCallback, stop: LeaderCallback | None = None
     ) -> LeaderTask:
@@ -1093,78 +1037,13 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         object, or when the node stops.
 
         Raises:
-            ConfigError: an argument is not callable.
+            TypeError: an argument is not callable.
         """
         for callback in (start, *([stop] if stop is not None else [])):
             if not callable(callback):
-                raise ConfigError(f"expected a function that takes the term, not {callback!r:.60}")
+                raise TypeError(f"expected a function that takes the term, not {callback!r:.60}")
         self._node.state.check_loop()
         return LeaderTask(self._node, start, stop)
-
-    async def step_down(self, *, timeout: float | None = None) -> None:
-        """Give up leadership without a successor. On a follower this has no effect.
-
-        The cluster elects a leader after an election timeout, possibly this node again. To avoid
-        the pause, use `transfer_leader`.
-
-        Raises:
-            DeadlineExceeded: not processed within `timeout` seconds. It may still happen.
-            NodeStopped: the node is not running.
-        """
-        node = self._node
-        await node.api.step_down(timeout=seconds(timeout, node.config.request_timeout))
-
-    async def campaign(self, *, timeout: float | None = None) -> None:
-        """Start an election now, without waiting for the election timeout.
-
-        Returns when the campaign has started. It has no effect on a leader or a non-voter. Members
-        that still hear their leader do not vote; use `transfer_leader` to replace that one.
-
-        Raises:
-            DeadlineExceeded: not processed within `timeout` seconds. It may still happen.
-            NodeStopped: the node is not running.
-        """
-        node = self._node
-        await node.api.campaign(timeout=seconds(timeout, node.config.request_timeout))
-
-    async def ping(self, *, timeout: float | None = None) -> None:
-        """As the leader, send a heartbeat to all members now.
-
-        Raises:
-            NotLeader: this node does not lead.
-        """
-        node = self._node
-        await node.api.ping(timeout=seconds(timeout, node.config.request_timeout))
-
-    # -- snapshots and the log --------------------------------------------------------------
-
-    async def make_snapshot(self, *, timeout: float | None = None) -> int:
-        """Take a snapshot of this node's state machine now; return the log index of its state.
-
-        Raises:
-            SnapshotTemporarilyUnavailable: a membership change is being applied, or a snapshot is
-                being received. Try again.
-            DeadlineExceeded: not finished within `timeout` seconds. The snapshot continues.
-            NodeStopped: the node is not running.
-        """
-        node = self._node
-        timeout = seconds(timeout, node.config.snapshot_timeout)
-        return await node.api.make_snapshot(timeout=timeout)
-
-    async def purge_log(self, index: int, *, timeout: float | None = None) -> int:
-        """Compact this node's log up to `index`, but not beyond its latest snapshot.
-
-        A follower that needs compacted entries receives the snapshot instead. Returns the last
-        compacted index.
-
-        Raises:
-            ConfigError: `index` is not a valid index.
-            DeadlineExceeded: not finished within `timeout` seconds. The compaction continues.
-        """
-        check_int("index", index)
-        node = self._node
-        timeout = seconds(timeout, node.config.snapshot_timeout)
-        return await node.api.purge_log(index, timeout=timeout)
 
     # -- inspection -------------------------------------------------------------------------
 
@@ -1175,13 +1054,6 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         `read`. Do not modify it, because the other replicas would not get the change.
         """
         return self._node.state_machine
-
-    def storage(self) -> StableStorage:
-        """Return this node's storage, for reading.
-
-        Do not write to it, because the node keeps the state of its log in memory.
-        """
-        return self._node.storage
 
     def metrics(self) -> Metrics:
         """Return the current metrics of this node, an immutable value."""
@@ -1199,7 +1071,9 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         Args:
             interval: minimum number of seconds between two values.
         """
-        if isinstance(interval, bool) or not isinstance(interval, int | float) or interval < 0:
+        if isinstance(interval, bool) or not isinstance(interval, int | float):
+            raise TypeError(f"interval must be a number of seconds, not {interval!r:.60}")
+        if interval < 0:
             raise ConfigError(f"interval must be a number of seconds >= 0, not {interval!r}")
         # `seconds` rejects 0, which is valid here.
         return Watch(self._node, seconds(interval or None, 0.0))
@@ -1213,52 +1087,12 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         """
         return Wait(self._node, seconds(timeout, self._node.config.proposal_timeout))
 
-    def inspect(self, *, decoder: EntryDecoder | None = None) -> NodeReport:
-        """Return the node's metrics, its internal state and its last log entries.
-
-        A stopped node returns its last report. `as_dict()` converts the result for JSON.
-
-        Args:
-            decoder: the `entry_type` of the program, or a function from bytes to an object with a
-                readable `str`. Each proposal then has its `text`, or the decoder's exception in
-                `decode_error`.
-
-        Raises:
-            ConfigError: `decoder` is neither.
-        """
-        report = self._node.inspect()
-        return report if decoder is None else with_decoded(report, decoder)
-
     @property
-    def monitor(self) -> NodeMonitor:
-        """The health checks and the report of this node, for any thread."""
-        return self._monitor
+    def admin(self) -> NodeAdmin:
+        """The rare calls, such as `transfer_leader`, `make_snapshot` and `inspect`."""
+        return NodeAdmin(self, lambda: self._node)
 
     @property
     def _extension(self) -> Extension:
         """The part of the node through which an add-on makes its calls."""
         return self._node.extension
-
-    @property
-    def runtime_config(self) -> RuntimeConfig:
-        """The node's automatic activities: ticks, heartbeats, elections. Each can be disabled."""
-        return self._node.state.runtime_config
-
-    async def send_message(self, message: Message, *, timeout: float | None = None) -> None:
-        """Deliver a Raft message to this node, as if the member in its `from_` had sent it.
-
-        For tools and tests: a message that no member would send can damage the cluster.
-
-        Raises:
-            ConfigError: `message` is not a `Message`, or one of its fields is invalid.
-            DeadlineExceeded: the node's message queue was full for `timeout` seconds, by default
-                `Config.request_timeout`. The message was not processed.
-            MalformedMessage: the message violates the protocol.
-            PeerRejected: the message is for another node.
-            StepLocalMessage: nodes do not send this message type.
-        """
-        node = self._node
-        wanted = checked_message(message)
-        validate_unary_message(wanted, to_id=node.state.node_id)
-        timeout = seconds(timeout, node.config.request_timeout)
-        await node.context.queue.put_message(wanted, timeout=timeout)

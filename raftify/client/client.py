@@ -1,19 +1,19 @@
 """`RaftServiceClient`: access to a cluster for programs that are not members.
 
-`create_client` checks its arguments, and returns a client that connects at its first call. The
-calls differ in the node that they use:
+The constructor checks its arguments, and the client connects at its first call. The calls differ in
+the node that they use:
 
 - Proposals, linearizable reads and changes of the membership go to the leader. They are repeated
   until their deadline after a temporary failure that had no effect. After an unknown outcome, a
   read is repeated, but a write raises OutcomeUnknown. `session` repeats writes safely.
-- `inspect`, `metrics`, `read_state`, `make_snapshot`, `initialize` and `send_message` go to the
-  first address that the client was given. They are not repeated.
+- `metrics`, `read_state`, `initialize`, `admin.inspect` and `admin.make_snapshot` go to the first
+  address that the client was given. They are not repeated.
 - A stale `query` prefers that address, but can use any member (`stale_reads.py`).
 - `get_cluster_view` and `get_peers` prefer the leader, but can use any member.
 
 `endpoints.py` keeps the connections and finds the leader. `leader_call.py` decides about the
 repetitions, and `membership.py` has most calls that change the membership. With
-`Config.spread_reads`, `spread_reads.py` sends linearizable queries to other members, too.
+`spread_reads`, `spread_reads.py` sends linearizable queries to other members, too.
 `crash_guard.py` prevents the repetition of a query that may have stopped its member.
 """
 
@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 from collections.abc import (
     Awaitable,
     Callable,
@@ -31,27 +30,27 @@ from collections.abc import (
     Sequence,
 )
 from functools import partial
+from random import Random
 from typing import Any, Literal, Self, TypeVar, cast, overload
 
+from raftify.client.admin import Admin
 from raftify.client.crash_guard import CrashGuard
 from raftify.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.client.leader_call import LeaderCall, NodeRequest
 from raftify.client.membership import MembershipChanges, first_members
 from raftify.client.payloads import decode_results, only_results, payload, payloads
-from raftify.client.payloads import message as checked_message
 from raftify.client.session import Session
 from raftify.client.spread_reads import SpreadReads
 from raftify.client.stale_reads import StaleReads
 from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.tasks import Deadline
-from raftify.config import Config, TlsConfig
+from raftify.config import Config
 from raftify.config.load import ADDRESS_VARIABLE
 from raftify.config.protection import Secrets, with_arguments, with_environment
-from raftify.core.types import INVALID_ID, Message
+from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
-    NodeStopped,
     OutcomeUnknown,
     PeerRejected,
     PeerUnreachable,
@@ -68,7 +67,6 @@ from raftify.peers import (
     Membership,
     Peer,
     Peers,
-    check_name,
     check_node_id,
     check_peer,
     reachable_address,
@@ -78,79 +76,14 @@ from raftify.peers import (
 from raftify.sessions import WithHeader, escaped
 from raftify.state_machine import AbstractLogEntry, Result
 from raftify.transport import connect as connect_over_grpc
-from raftify.transport.interface import Handshake, NodeApi, RemoteNode
+from raftify.transport.interface import NodeApi, RemoteNode
 from raftify.transport.own_network.call import Network, SignedNetwork
 from raftify.transport.own_network.remote import NetworkRemote
-from raftify.transport.protocol.handshake import sender_proof
 from raftify.typed import decoded
 from raftify.wire.raft_service_pb2 import ProposeArgs
 from raftify.wire.report import Metrics, NodeReport, metrics_fields
 
 T = TypeVar("T")
-
-
-def create_client(
-    addr: str | Iterable[str] | None = None,
-    *,
-    timeout: float | None = None,
-    cluster_id: str = "",
-    secret: Secrets | None = None,
-    insecure: bool = False,
-    network: Network | None = None,
-    config: Config | None = None,
-    connect: Connect = connect_over_grpc,
-    source: random.Random | None = None,
-) -> RaftServiceClient:
-    """Create a client of the cluster to which the node at `addr` belongs.
-
-    The client finds the leader and the other members itself. Several addresses let it start while
-    some members are down. If it cannot reach the leader, another member forwards its calls. It
-    connects at the first call, so an unreachable address causes an error only then. Use the client
-    as an async context manager, or call `close()` at the end. The result can also be awaited, as in
-    raftify for Rust. That returns the same client.
-
-    Args:
-        addr: `host:port` of one or more members, as a list or as a string with commas. By default
-            from RAFTIFY_ADDRESS, in which the port 7171 can be omitted, as for `raftify-cli`.
-        timeout: default timeout of a call in seconds, including all retries. By default it is
-            `Config.proposal_timeout`, and for a change of the membership or of the leader
-            `Config.conf_change_request_timeout`.
-        cluster_id: reject nodes of other clusters; by default `Config.cluster_id`. If neither is
-            set, the first node that answers decides.
-        secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
-        insecure: ignore these two variables, to call a cluster without a secret.
-        network: carries the calls instead of gRPC; see `Raft.open`.
-        config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, `spread_reads`, the
-            timeouts of calls, and the sizes of messages. It accepts the settings for nodes, so that
-            a program can use one `Config` for both.
-        connect: opens a connection to a node; for tests.
-        source: random source of the retry delays; for tests.
-
-    Raises:
-        ConfigError: an argument is invalid.
-    """
-    if addr is None:
-        seeds = _addresses_from_environment()
-    else:
-        seeds = [Address.parse(each) for each in split_addresses("the cluster's address", addr)]
-    settings = with_arguments(config, secret, insecure=insecure)
-    if connect is connect_over_grpc:
-        settings = with_environment(settings)
-    if network is not None:
-        connect = partial(NetworkRemote, SignedNetwork(network, settings, random.Random()))
-    if not callable(connect):
-        raise ConfigError(f"connect must be a function of an address, not {connect!r:.60}")
-    if source is not None and not isinstance(source, random.Random):
-        raise ConfigError(f"source must be a random.Random, not {source!r:.60}")
-    return RaftServiceClient(
-        EndpointTracker(seeds, settings, connect, _wanted_cluster(cluster_id, settings)),
-        timeout=checked_seconds(timeout, settings.proposal_timeout),
-        change_timeout=checked_seconds(timeout, settings.conf_change_request_timeout),
-        attempt_timeout=settings.request_timeout,
-        source=source if source is not None else random.Random(),
-        tls=settings.tls,
-        spread_reads=settings.spread_reads,
-    )
 
 
 def _addresses_from_environment() -> list[Address]:
@@ -182,7 +115,13 @@ def _wanted_cluster(argument: str, config: Config) -> str:
 
 
 class RaftServiceClient(MembershipChanges):
-    """A client of one cluster, created by `create_client`.
+    """A client of the cluster to which the node at `addr` belongs. `create_client` is an alias.
+
+    The client finds the leader and the other members itself. Several addresses let it start while
+    some members are down. If it cannot reach the leader, another member forwards its calls. It
+    connects at the first call, so an unreachable address causes an error only then. Use the client
+    as an async context manager, or call `close()` at the end. The object can also be awaited, as in
+    raftify for Rust. That returns the same client.
 
     Its connections belong to one event loop at a time, so create a client for each thread. In the
     next event loop, for example in the next call of `asyncio.run`, it connects again.
@@ -192,6 +131,7 @@ class RaftServiceClient(MembershipChanges):
     Calls for the leader follow it when it changes. They are repeated until their deadline if the
     request certainly had no effect, and raise:
 
+        TypeError: an argument has a wrong type. Nothing was sent.
         ConfigError: an argument is invalid, or another thread uses the client. Nothing was sent.
         NoLeader: no leader accepted the request before the deadline. The message says how each
             address answered.
@@ -202,28 +142,66 @@ class RaftServiceClient(MembershipChanges):
 
     `timeout` is in seconds and covers the whole call. Cancelling a call ends the waiting, not the
     request. Concurrent calls share one connection to each node.
+
+    Args:
+        addr: `host:port` of one or more members, as a list or as a string with commas. By default
+            from RAFTIFY_ADDRESS, in which the port 7171 can be omitted, as for `raftify-cli`.
+        timeout: default timeout of a call in seconds, including all retries. By default it is
+            `Config.proposal_timeout`, and for a change of the membership or of the leader
+            `Config.conf_change_request_timeout`.
+        cluster_id: reject nodes of other clusters; by default `Config.cluster_id`. If neither is
+            set, the first node that answers decides.
+        secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
+        insecure: ignore these two variables, to call a cluster without a secret.
+        spread_reads: send linearizable reads to a random member instead of the leader. If that
+            member is slow or fails, the leader answers.
+        network: carries the calls instead of gRPC; see `Raft.open`.
+        config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, the timeouts of calls, and
+            the sizes of messages. It accepts the settings for nodes, so that a program can use one
+            `Config` for both.
+
+    Raises:
+        ConfigError: an argument is invalid.
     """
 
     def __init__(
         self,
-        endpoints: EndpointTracker,
+        addr: str | Iterable[str] | None = None,
         *,
-        timeout: float,
-        change_timeout: float,
-        attempt_timeout: float,
-        source: random.Random,
-        tls: TlsConfig | None = None,
+        timeout: float | None = None,
+        cluster_id: str = "",
+        secret: Secrets | None = None,
+        insecure: bool = False,
         spread_reads: bool = False,
+        network: Network | None = None,
+        config: Config | None = None,
     ) -> None:
-        self._tls = tls
+        if addr is None:
+            seeds = _addresses_from_environment()
+        else:
+            seeds = [Address.parse(each) for each in split_addresses("the cluster's address", addr)]
+        check_bool("spread_reads", spread_reads)
+        settings = with_environment(with_arguments(config, secret, insecure=insecure))
+        connect, source = self._connect_with(network, settings)
+        endpoints = EndpointTracker(seeds, settings, connect, _wanted_cluster(cluster_id, settings))
+        self._tls = settings.tls
         self._endpoints = endpoints
-        self._timeout = timeout
-        self._default_change_timeout = change_timeout
-        self._attempt_timeout = attempt_timeout
+        self._timeout = checked_seconds(timeout, settings.proposal_timeout)
+        self._default_change_timeout = checked_seconds(
+            timeout, settings.conf_change_request_timeout
+        )
+        self._attempt_timeout = settings.request_timeout
         self._random = source
         self._guard = CrashGuard(endpoints)
         self._spread = SpreadReads(endpoints, source) if spread_reads else None
         self._stale = StaleReads(endpoints, source)
+
+    def _connect_with(self, network: Network | None, config: Config) -> tuple[Connect, Random]:
+        """Return the function that opens connections, and the random source of the client."""
+        source = Random()
+        if network is None:
+            return connect_over_grpc, source
+        return partial(NetworkRemote, SignedNetwork(network, config, source)), source
 
     def __await__(self) -> Generator[object, None, Self]:
         return self.__aenter__().__await__()
@@ -237,6 +215,11 @@ class RaftServiceClient(MembershipChanges):
     async def close(self) -> None:
         """Close all connections. Pending calls fail. A second call has no effect."""
         await self._endpoints.close()
+
+    @property
+    def admin(self) -> ClientAdmin:
+        """The rare calls, such as `transfer_leader`, `make_snapshot` and `inspect`."""
+        return ClientAdmin(self)
 
     # -- proposals and reads ----------------------------------------------------------------
 
@@ -256,7 +239,7 @@ class RaftServiceClient(MembershipChanges):
         After OutcomeUnknown, check the state before you propose the entry again, or use `session`.
 
         Raises:
-            ConfigError: `data` is neither bytes nor an entry.
+            TypeError: `data` is neither bytes nor an entry.
             RejectEntry: `apply` rejected the entry.
             ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
         """
@@ -296,7 +279,7 @@ class RaftServiceClient(MembershipChanges):
             return_exceptions: return the error of a failed entry in the place of its result.
 
         Raises:
-            ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+            TypeError: an element is neither bytes nor an entry. Nothing was proposed.
             RaftifyError: an error of `propose`, if all entries have failed with its class.
             OutcomeUnknown: other failures. The entries are no transaction, so some of them can
                 have taken effect. The first error is the `__cause__`.
@@ -339,7 +322,7 @@ class RaftServiceClient(MembershipChanges):
         """Return the response of the leader's state machine to a query, without a log entry.
 
         The read is linearizable: it sees all writes that were acknowledged before the call.
-        Concurrent reads share their messages and their read index. With `Config.spread_reads`,
+        Concurrent reads share their messages and their read index. With `spread_reads`,
         another member can respond. Cancelling the call does not interrupt the query.
 
         Args:
@@ -477,35 +460,13 @@ class RaftServiceClient(MembershipChanges):
         async def request(node: RemoteNode, remaining: float) -> ClusterJoinTicket:
             try:
                 return await node.request_id(address, identity, timeout=remaining)
-            except (OutcomeUnknown, NodeStopped):
+            except OutcomeUnknown:
                 earlier.done = "an earlier attempt may have reserved an id"
                 raise
 
         with earlier:
             call = self._call(self._endpoints.enter(), seconds, repeatable=True)
             return await call.run(request, ask_members=True)
-
-    async def transfer_leader(
-        self, node_id: int | None = None, *, timeout: float | None = None
-    ) -> int:
-        """Transfer leadership to the voter `node_id`; return the id of the new leader.
-
-        Args:
-            node_id: by default a healthy voter that has caught up.
-
-        Raises:
-            ConfChangeRejected: the node is not a voter, or no other voter is active.
-            OutcomeUnknown: the node did not become leader in time; see `Raft.transfer_leader`.
-        """
-        if node_id is not None:
-            check_node_id(node_id)
-
-        async def transfer(node: RemoteNode, remaining: float) -> int:
-            return await node.transfer_leader(node_id or INVALID_ID, timeout=remaining)
-
-        leader_id = await self._on_leader(transfer, self._change_timeout(timeout))
-        self._endpoints.follow(self._endpoints.address_of(leader_id))
-        return leader_id
 
     # -- one node: the one at the client's first address. These calls are not repeated. -------
 
@@ -533,20 +494,9 @@ class RaftServiceClient(MembershipChanges):
         """Return the metrics of the node at the client's first address.
 
         Raises:
-            PeerUnreachable, MalformedMessage: see `inspect`.
+            PeerUnreachable, MalformedMessage: see `ClientAdmin.inspect`.
         """
-        return Metrics(**metrics_fields(await self.inspect(timeout=timeout)))
-
-    async def inspect(self, *, timeout: float | None = None) -> NodeReport:
-        """Return the report of the node at the client's first address.
-
-        It has no `last_entries`, because any client may make this call.
-
-        Raises:
-            PeerUnreachable: the node did not answer.
-            MalformedMessage: the response is not a valid report.
-        """
-        return await self._on_node(lambda node, remaining: node.inspect(timeout=remaining), timeout)
+        return Metrics(**metrics_fields(await self.admin.inspect(timeout=timeout)))
 
     async def read_state(self, *, timeout: float | None = None) -> bytes:
         """Return the encoded state machine of the node at the client's first address.
@@ -556,44 +506,11 @@ class RaftServiceClient(MembershipChanges):
 
         Raises:
             QueryFailed: `encode` raised an exception, or the state exceeds
-                `Config.max_grpc_message_bytes`.
+                `Config.max_message_bytes`.
         """
         return await self._on_node(
             lambda node, remaining: node.read_state(timeout=remaining), timeout
         )
-
-    async def make_snapshot(self, *, timeout: float | None = None) -> int:
-        """Take a snapshot on the node at the client's first address; return its log index."""
-        return await self._on_node(
-            lambda node, remaining: node.make_snapshot(timeout=remaining), timeout
-        )
-
-    async def send_message(
-        self, message: Message, *, store_id: str, timeout: float | None = None
-    ) -> None:
-        """Send a Raft message to the node at the client's first address. For tools and tests.
-
-        Args:
-            store_id: of the member in `message.from_`. With TLS, the client also needs the
-                certificate of that member.
-            timeout: seconds.
-
-        Raises:
-            PeerRejected, PermissionDenied: the client has not proved that it is this member.
-        """
-        wanted, endpoints = checked_message(message), self._endpoints
-        check_name("store_id", store_id)
-        proof = sender_proof(store_id, wanted.from_, wanted.to)
-        caller = Handshake("", wanted.from_, wanted.to, sender_proof=proof)
-
-        async def send(_node: NodeApi, remaining: float) -> None:
-            node = endpoints.connect_as_member(endpoints.seeds[0], caller)
-            try:
-                await node.send_message(wanted, timeout=remaining)
-            finally:
-                await node.close()
-
-        await self._on_node(send, timeout)
 
     # -- requests ---------------------------------------------------------------------------
 
@@ -671,6 +588,75 @@ class RaftServiceClient(MembershipChanges):
 
     def _change_timeout(self, timeout: float | None) -> float:
         return checked_seconds(timeout, self._default_change_timeout)
+
+
+class ClientAdmin(Admin):
+    """The rare calls of a client: `client.admin`. `RaftServiceClient` describes their errors."""
+
+    def __init__(self, client: RaftServiceClient) -> None:
+        super().__init__(client)
+        self._client = client
+
+    async def transfer_leader(
+        self, node_id: int | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Transfer leadership to the voter `node_id`; return the id of the new leader.
+
+        Args:
+            node_id: by default a healthy voter that has caught up.
+
+        Raises:
+            ConfChangeRejected: the node is not a voter, or no other voter is active.
+            OutcomeUnknown: the node did not become leader in time; see `NodeAdmin.transfer_leader`.
+        """
+        if node_id is not None:
+            check_node_id(node_id)
+
+        async def transfer(node: RemoteNode, remaining: float) -> int:
+            return await node.transfer_leader(node_id or INVALID_ID, timeout=remaining)
+
+        leader_id = await self._client._on_leader(transfer, self._client._change_timeout(timeout))
+        self._client._endpoints.follow(self._client._endpoints.address_of(leader_id))
+        return leader_id
+
+    async def make_snapshot(self, *, timeout: float | None = None) -> int:
+        """Take a snapshot on the node at the client's first address; return its log index."""
+        return await self._client._on_node(
+            lambda node, remaining: node.make_snapshot(timeout=remaining), timeout
+        )
+
+    async def inspect(self, *, timeout: float | None = None) -> NodeReport:
+        """Return the report of the node at the client's first address.
+
+        It has no `last_entries`, because any client may make this call.
+
+        Raises:
+            PeerUnreachable: the node did not answer.
+            MalformedMessage: the response is not a valid report.
+        """
+        return await self._client._on_node(
+            lambda node, remaining: node.inspect(timeout=remaining), timeout
+        )
+
+
+#: The name in raftify for Rust.
+create_client = RaftServiceClient
+
+
+class InternalClient(RaftServiceClient):
+    """A client whose connections and random source come from a node or from a simulation.
+
+    It ignores the secret in the environment, because `connect` protects its connections.
+    """
+
+    def __init__(
+        self, connect: Connect, source: Random, addr: str | Iterable[str], **options: Any
+    ) -> None:
+        self._given = (connect, source)
+        super().__init__(addr, insecure=True, **options)
+
+    def _connect_with(self, network: Network | None, config: Config) -> tuple[Connect, Random]:
+        return self._given
 
 
 def _result_or_error(result: bytes | BaseException) -> bytes | RaftifyError:

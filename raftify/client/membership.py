@@ -11,13 +11,11 @@ first confirm the leader, because a deposed leader can have an old membership. W
 call sends only one change, and fails if the membership has changed since that index.
 
 `add_peers` and `add_learner` also send one change. By default, `add_learner` then waits until the
-learner has caught up, like `wait_for_member`. Further calls leave a joint configuration, block or
-unblock machines, and raise the feature level of the cluster after an upgrade.
+learner has caught up. The rare changes are in `admin.py`.
 """
 
 from __future__ import annotations
 
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
@@ -25,7 +23,6 @@ from typing import TypeVar, cast
 
 from raftify.concurrency.tasks import Deadline
 from raftify.config import TlsConfig
-from raftify.config.secret import BLOCK_WARNING
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -40,7 +37,7 @@ from raftify.errors import (
     NotLeader,
     OutcomeUnknown,
 )
-from raftify.errors.arguments import as_list, check_bool
+from raftify.errors.arguments import as_list, check_bool, whole_number
 from raftify.errors.effects import EarlierEffect
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
@@ -50,11 +47,9 @@ from raftify.peers import (
     Peer,
     Peers,
     check_index,
-    check_machine_name,
     check_node_id,
     check_peer,
 )
-from raftify.transport.connection.tls import is_from_secret
 from raftify.transport.interface import NodeApi
 from raftify.wire.records import decode_peers, encode_peers
 
@@ -91,7 +86,7 @@ def conf_change(
     _check(changes)
     given: object = transition
     if not isinstance(given, ConfChangeTransition):
-        raise ConfigError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
+        raise TypeError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
     return ConfChangeV2(transition, tuple(changes), encode_peers(peers) if peers else b"")
 
 
@@ -127,10 +122,11 @@ def first_members(members: Mapping[int, str] | Mapping[int, Peer]) -> Peers:
     """Return the members for `initialize` as `Peers`.
 
     Raises:
-        ConfigError: `members` is empty or not a mapping, or an id or address is invalid.
+        TypeError: `members` is not a mapping.
+        ConfigError: `members` is empty, or an id or address is invalid.
     """
     if not isinstance(members, Mapping):
-        raise ConfigError(f"members must be {{id: 'host:port'}} or Peers, not {members!r:.60}")
+        raise TypeError(f"members must be {{id: 'host:port'}} or Peers, not {members!r:.60}")
     if not members:
         raise ConfigError("members is empty: a cluster needs at least one voter")
     named = [
@@ -142,21 +138,21 @@ def first_members(members: Mapping[int, str] | Mapping[int, Peer]) -> Peers:
 
 
 def check_change(change: object) -> ConfChangeV2:
-    """Return `change`; raise ConfigError if it is not a valid `ConfChangeV2`."""
+    """Return `change`, which must be a `ConfChangeV2` with valid fields."""
     if not isinstance(change, ConfChangeV2):
-        raise ConfigError(f"expected a ConfChangeV2, not {type(change).__name__}")
+        raise TypeError(f"expected a ConfChangeV2, not {type(change).__name__}")
     given: object = change.transition
     if not isinstance(given, ConfChangeTransition):
-        raise ConfigError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
+        raise TypeError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
     if not isinstance(change.context, bytes):
-        raise ConfigError(f"context must be bytes, not {type(change.context).__name__}")
+        raise TypeError(f"context must be bytes, not {type(change.context).__name__}")
     singles: list[ConfChangeSingle] = []
     for single in as_list("changes", change.changes):
         if not isinstance(single, ConfChangeSingle):
-            raise ConfigError(f"changes must contain ConfChangeSingle, not {type(single).__name__}")
+            raise TypeError(f"changes must contain ConfChangeSingle, not {type(single).__name__}")
         kind: object = single.change_type
         if not isinstance(kind, ConfChangeType):
-            raise ConfigError(f"change_type must be a ConfChangeType, not {kind!r:.60}")
+            raise TypeError(f"change_type must be a ConfChangeType, not {kind!r:.60}")
         check_node_id(single.node_id)
         singles.append(single)
     return ConfChangeV2(change.transition, tuple(singles), change.context)
@@ -191,7 +187,7 @@ def _checked_members(members: Members) -> list[Peer | int]:
 
 def _checked_index(if_index: int | None) -> int:
     """Return the expected index of the membership, or 0 for any."""
-    if if_index is not None and (type(if_index) is not int or not 0 < if_index < 1 << 64):
+    if if_index is not None and not 0 < whole_number("if_index", if_index) < 1 << 64:
         raise ConfigError(f"if_index must be the index of a membership, not {if_index!r:.60}")
     return if_index or 0
 
@@ -204,7 +200,7 @@ def _check(changes: list[ConfChangeSingle]) -> None:
     if not changes:
         raise ConfigError(
             "the change is empty: give add=, add_learners= or remove=; to leave a joint "
-            "configuration, call leave_joint()"
+            "configuration, call admin.leave_joint()"
         )
     check_ids(single.node_id for single in changes)
 
@@ -287,9 +283,7 @@ class MembershipChanges(ABC):
         check_bool("retain", retain)
         check_bool("force", force)
         if isinstance(voters, str | bytes) or not isinstance(voters, Iterable):
-            raise ConfigError(
-                f"voters must be node ids, for example {{1, 2, 3}}, not {voters!r:.60}"
-            )
+            raise TypeError(f"voters must be node ids, for example {{1, 2, 3}}, not {voters!r:.60}")
         voters = voters if isinstance(voters, Mapping) else list(voters)
         # Check the arguments before the search for a leader.
         membership_change(ConfState(), voters, retain=retain)
@@ -416,7 +410,7 @@ class MembershipChanges(ABC):
             )
             try:
                 with EarlierEffect(done), naming_timeout(timeout):
-                    await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
+                    await self._wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
             except DeadlineExceeded as error:
                 late = DeadlineExceeded(
                     f"{done}, but has not caught up: {without_timeout(error)}. Check that the node "
@@ -426,16 +420,7 @@ class MembershipChanges(ABC):
                 raise name_timeout(late, timeout) from error
         return membership
 
-    async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:
-        """Wait until member `node_id` has applied all entries that are committed now.
-
-        Returns the index of the last one. Like the membership changes, this call needs the role of
-        an administrator.
-
-        Raises:
-            ConfChangeRejected: the node is not a member.
-            DeadlineExceeded: not within `timeout` seconds. The node may be down.
-        """
+    async def _wait_for_member(self, node_id: int, *, timeout: float | None) -> int:
         check_node_id(node_id)
         return await self._ask_leader(
             lambda leader, remaining: leader.wait_for_member(node_id, timeout=remaining),
@@ -443,23 +428,6 @@ class MembershipChanges(ABC):
             what=f"the request to wait for node {node_id}",
             repeatable=True,
         )
-
-    async def add_peer(
-        self,
-        node_id: int,
-        address: str,
-        role: InitialRole = InitialRole.VOTER,
-        *,
-        timeout: float | None = None,
-    ) -> Membership:
-        """Add one member; see `add_peers`.
-
-        Raises:
-            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
-            OutcomeUnknown: see `MembershipChanges`.
-        """
-        peers = Peers([Peer(node_id, address, initial_role=role)])
-        return await self.add_peers(peers, timeout=timeout)
 
     async def add_peers(
         self, peers: Mapping[int, str | Peer], *, timeout: float | None = None
@@ -555,70 +523,3 @@ class MembershipChanges(ABC):
                 if error.reason is not ErrorReason.CHANGE_INTERRUPTED or not deadline.remaining():
                     raise
                 is_repetition = True
-
-    async def block_machines(
-        self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None
-    ) -> Membership:
-        """Forbid machines to join; return the membership with its `blocked_names`.
-
-        With TLS, the members also reject all calls with the certificates of these machines. A
-        member keeps its rights until it is removed. Block it first, so that it cannot join again in
-        between. If the call is cancelled, the change may still take effect.
-
-        In a cluster with a secret the call logs a warning, because a machine that has the secret
-        can choose another name.
-
-        Args:
-            names: see `Peer.machine_name`.
-            unblock: allow the machines again. Do this while all members run: a member that has
-                missed the change does not accept such a machine as its leader.
-            timeout: seconds.
-
-        Raises:
-            ConfChangeRejected: more than 1,024 machines would be blocked. Each snapshot contains
-                their names.
-            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
-        """
-        wanted = cast("list[str]", as_list("a list of machine names", names))
-        for name in wanted:
-            check_machine_name(name)
-        check_bool("unblock", unblock)
-        if not unblock and is_from_secret(self._tls):
-            logging.getLogger("raftify").warning(BLOCK_WARNING)
-        return await self._ask_leader(
-            lambda leader, left: leader.block_machines(wanted, unblock=unblock, timeout=left),
-            timeout=self._change_timeout(timeout),
-            what="the change of the blocked machines",
-        )
-
-    async def raise_feature_level(self, *, timeout: float | None = None) -> Membership:
-        """Use the features of the newest release; return the membership with its `feature_level`.
-
-        Call it once after an upgrade, when all members run the new release. Before the call, each
-        node can return to the previous release with the same data directory. After it, nodes of
-        older releases are rejected, and their stores cannot be opened with them.
-
-        Raises:
-            ConfChangeRejected: a member has an older release than another one, or is not
-                connected to the leader. The message names these members. Nothing was changed.
-            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
-        """
-        return await self._ask_leader(
-            lambda leader, remaining: leader.raise_feature_level(timeout=remaining),
-            timeout=self._change_timeout(timeout),
-            what="raising the feature level",
-        )
-
-    async def leave_joint(self, *, timeout: float | None = None) -> Membership:
-        """Leave a joint configuration with an explicit transition (thesis section 4.3).
-
-        Without a joint configuration the call has no effect.
-
-        Raises:
-            PendingConfChange, NoLeader, OutcomeUnknown: see `MembershipChanges`.
-        """
-        return await self._ask_leader(
-            lambda leader, remaining: leader.leave_joint(timeout=remaining),
-            timeout=self._change_timeout(timeout),
-            what="leaving the joint configuration",
-        )

@@ -48,7 +48,8 @@ from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.concurrency.stacks import walk_coroutine
 from raftify.core.types import INVALID_ID, Message, Role
-from raftify.errors import ConfigError, NodeStopped, NotLeader
+from raftify.errors import ConfigError, NodeStopped, NotLeader, OutcomeUnknown
+from raftify.errors.effects import interrupted_by
 from raftify.errors.timeouts import timed_out
 from raftify.node.call_records import CallRecords
 from raftify.peers import InitialRole, Membership, Peer, label_of, node_label
@@ -147,7 +148,7 @@ class NodeState:
         self.name = name
         #: `Peer.peer_address` of this node, from its settings.
         self.peer_address = ""
-        #: The role with which this node enters a cluster; see `Config.learner`.
+        #: The role with which this node enters a cluster; see `Raft.open`.
         self.initial_role = InitialRole.VOTER
         #: For a node without a membership: True if the members of its cluster have its store id. A
         #: caller must then prove in its handshake that it knows this id.
@@ -325,6 +326,10 @@ class NodeState:
         if self.failure is not None:
             return NodeStopped(f"{self.label} stopped because of: {self.failure}")
         return NodeStopped(f"{self.label} is {self.running}")
+
+    def interrupted_error(self) -> OutcomeUnknown:
+        """Return the error for a write that this node has begun, and cannot finish."""
+        return interrupted_by(self.stopped_error())
 
     def not_appended_error(self) -> NotLeader:
         """Return the error for a proposal that this node does not append, because it stops."""
@@ -592,7 +597,7 @@ class RuntimeConfig:
         heartbeat: send heartbeats when they are due, if this node leads. Without them, the other
             nodes elect another leader.
         elect: campaign when the election timeout has passed, or when the leader is down. A node
-            still campaigns when `Raft.campaign` is called or when leadership is transferred to it.
+            still campaigns after `admin.campaign`, or when leadership is transferred to it.
     """
 
     tick: bool = True

@@ -101,7 +101,7 @@ class NodeApi(Protocol):
     `ClientHandlers` implements it locally, and `RpcClient` remotely.
 
     `timeout` is in seconds and covers the whole call. Each call may raise NotLeader, NoLeader,
-    DeadlineExceeded, NodeStopped and, for a remote node, PeerUnreachable. After PeerUnreachable the
+    DeadlineExceeded, NodeStopped and, for a remote node, PeerUnreachable. After the last two, the
     request had no effect. Cancelling a call ends the waiting, not the request.
 
     The methods describe a node that does not forward. A remote member can pass a client's request
@@ -164,13 +164,13 @@ class NodeApi(Protocol):
         ...
 
     async def raise_feature_level(self, *, timeout: float) -> Membership:
-        """See `MembershipChanges.raise_feature_level`."""
+        """See `Admin.raise_feature_level`."""
         ...
 
     async def block_machines(
         self, names: Sequence[str], *, timeout: float, unblock: bool = False
     ) -> Membership:
-        """See `MembershipChanges.block_machines`."""
+        """See `Admin.block_machines`."""
         ...
 
     async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
@@ -293,28 +293,16 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        """Deliver one Raft message of the calling member. For tools and tests.
-
-        Raises:
-            PeerRejected: the sender is not a member, or the message is for another node or cluster.
-            StepLocalMessage: nodes do not send this message type.
-        """
-        ...
-
 
 class RemoteNode(NodeApi, Protocol):
     """A connection to a remote node."""
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
         """Set for which cluster the further calls are. Nodes of other clusters reject them.
 
         Args:
             forward: a member that does not lead forwards the calls of a client to the leader.
                 Otherwise it rejects them with NotLeader, which names the leader.
-            caller: make the calls as this member.
         """
         ...
 
@@ -330,11 +318,10 @@ class LeaderApi(Protocol):
         *,
         timeout: float,
         what: str,
-        repeatable: bool,
     ) -> T:
         """Return the result of `send(leader, seconds_left)`. The leader may be this node.
 
-        The request is sent again only if it had no effect, or if it is `repeatable`.
+        The request is sent again only if it had no effect.
 
         Raises:
             NoLeader: this member found no leader within two elections. Another member may know a

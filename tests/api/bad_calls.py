@@ -7,9 +7,11 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from raftify import ConfChangeSingle, ConfChangeType, ConfChangeV2, Raft
+from raftify import ConfChangeV2, MemStorage, Raft
+from raftify.core import ConfChangeSingle, ConfChangeType
 from raftify.errors import RaftifyError
 from tests.api.bad_values import KINDS
+from tests.support.machines import Tally
 
 Table = Mapping[str, Mapping[str, str]]
 
@@ -43,13 +45,8 @@ _MEMBERSHIP: Final[Table] = {
         "if_index": "if_index",
         "timeout": "timeout",
     },
-    "wait_for_member": {"node_id": "node_id", "timeout": "timeout"},
-    "add_peer": {"node_id": "new_id", "address": "address", "role": "role", "timeout": "timeout"},
     "add_peers": {"peers": "peers", "timeout": "timeout"},
     "change_config": _CHANGE,
-    "leave_joint": _TIMED,
-    "raise_feature_level": _TIMED,
-    "block_machines": {"names": "names", "unblock": "flag", "timeout": "timeout"},
 }
 
 RAFT: Final[Table] = {
@@ -60,8 +57,8 @@ RAFT: Final[Table] = {
         "fsm": "fsm",
         "config": "config",
         "logger": "logger",
-        "listen_address": "address",
-        "peer_address": "address",
+        "listen_address": "own_address",
+        "peer_address": "own_address",
         "secret": "secret",
         "insecure": "flag",
         "transport": "transport",
@@ -69,7 +66,7 @@ RAFT: Final[Table] = {
     },
     "request_id": {
         "raft_addr": "address",
-        "peer_addr": "address",
+        "peer_addr": "members_address",
         "identity": "identity",
         "timeout": "timeout",
         "secret": "secret",
@@ -89,35 +86,40 @@ RAFT: Final[Table] = {
         "wait_for_apply": "flag",
     },
     "propose_many": {"data": "payloads", "timeout": "timeout", "return_exceptions": "flag"},
-    "propose_nowait": {"data": "payload", "timeout": "timeout"},
     "query": {"data": "query", "stale": "flag", "timeout": "timeout"},
     "read_index": _TIMED,
     "session": {},
     "initialize": {"members": "first_members", "timeout": "timeout"},
     **_MEMBERSHIP,
     "get_peers": {},
-    "get_cluster_size": {},
     "is_leader": {},
     "get_id": {},
     "get_leader_id": {},
     "wait_for_leader": _TIMED,
-    "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
     "on_leader_change": {"start": "callback", "stop": "stop"},
-    "step_down": _TIMED,
-    "campaign": _TIMED,
-    "make_snapshot": _TIMED,
-    "purge_log": {"index": "index", "timeout": "timeout"},
-    "ping": _TIMED,
-    "send_message": {"message": "message", "timeout": "timeout"},
     "state_machine": {},
-    "storage": {},
     "read": {"function": "callback", "stale": "flag", "timeout": "timeout"},
     "lifespan": {"app": "anything"},
-    "inspect": {"decoder": "decoder"},
     "metrics": {},
     "watch": {"interval": "interval"},
     "wait": _TIMED,
 }
+_ADMIN: Final[Table] = {
+    "wait_for_member": {"node_id": "node_id", "timeout": "timeout"},
+    "leave_joint": _TIMED,
+    "raise_feature_level": _TIMED,
+    "block_machines": {"names": "names", "unblock": "flag", "timeout": "timeout"},
+    "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
+    "make_snapshot": _TIMED,
+}
+NODE_ADMIN: Final[Table] = {
+    **_ADMIN,
+    "step_down": _TIMED,
+    "campaign": _TIMED,
+    "purge_log": {"index": "index", "timeout": "timeout"},
+    "inspect": {"decoder": "decoder"},
+}
+CLIENT_ADMIN: Final[Table] = {**_ADMIN, "inspect": _TIMED}
 WAIT: Final[Table] = {
     "until": {"condition": "callback", "what": "text"},
     "applied_index_at_least": {"index": "index"},
@@ -141,13 +143,9 @@ CLIENT: Final[Table] = {
     "get_peers": _TIMED,
     "get_cluster_view": _TIMED,
     "set_peers": {"peers": "moved", "timeout": "timeout"},
-    "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
     "initialize": {"members": "first_members", "timeout": "timeout"},
-    "inspect": _TIMED,
     "metrics": _TIMED,
     "read_state": _TIMED,
-    "make_snapshot": _TIMED,
-    "send_message": {"message": "message", "store_id": "identity", "timeout": "timeout"},
 }
 #: Functions that need no running node.
 FUNCTIONS: Final[Table] = {
@@ -158,6 +156,7 @@ FUNCTIONS: Final[Table] = {
         "config": "config",
         "secret": "secret",
         "insecure": "flag",
+        "spread_reads": "flag",
         "connect": "connect",
         "source": "source",
     },
@@ -193,6 +192,7 @@ OTHER_ARGUMENTS: Final[Mapping[tuple[str, str], Mapping[str, Any]]] = {
     ("wait_for_member", "timeout"): {"node_id": 1},
     # Some values are valid addresses without a node. The default timeout would be 10 s.
     ("request_id", ""): {"timeout": 1.0},
+    ("create_client", ""): {"addr": "127.0.0.1:9"},
 }
 #: In seconds. A rejection takes much less time.
 DEADLINE: Final = 20.0
@@ -220,7 +220,7 @@ async def find_accepted_values(
     """Call `function` with each invalid value of each argument.
 
     All other arguments are valid. Return a description of each call that did not raise
-    RaftifyError.
+    TypeError for a wrong type, or RaftifyError for a wrong value.
     """
     problems = []
     signature = inspect.signature(function).parameters
@@ -232,8 +232,10 @@ async def find_accepted_values(
     for argument, kind in kinds.items():
         others = OTHER_ARGUMENTS.get((name, argument), OTHER_ARGUMENTS.get((name, ""), {}))
         for category, value in KINDS[kind].invalid():
+            if name == "bootstrap":  # a node takes these two objects, so each call needs new ones
+                others = {"log_storage": MemStorage.create(), "fsm": Tally()}
             outcome = await _outcome(function, {**required, **others, argument: value})
-            if not isinstance(outcome, RaftifyError):
+            if not isinstance(outcome, TypeError if category == "wrong_type" else RaftifyError):
                 problems.append(f"{name}({argument}={value!r:.60}), {category}: {outcome!r:.200}")
     return problems
 

@@ -91,10 +91,9 @@ async def _use_node(directory: Path) -> None:
     async with LocalCluster(directory) as cluster:
         member = await cluster.bootstrap()
         raft = member.raft
-        storage = raft.storage()
+        storage = raft._node.storage
         calls: Calls = {
             "propose": lambda: raft.propose(b"e"),
-            "propose_nowait": lambda: raft.propose_nowait(b"e"),
             "read_index": raft.read_index,
             "is_leader": raft.is_leader,
             "metrics": raft.metrics,

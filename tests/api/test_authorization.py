@@ -26,7 +26,7 @@ from raftify.testing.simulation.rpc import SimulatedRemote
 from raftify.transport.interface import PeerApi
 from tests.support.lifecycle import Client, Journal, add_machines, start, voters
 from tests.support.simulated_attacker import HOST, UNUSED_ID, deliver, forged_handshake, open_stream
-from tests.support.simulation import follower, membership, simulated
+from tests.support.simulation import follower, inject_message, membership, simulated
 
 Cluster = SimulatedCluster[Journal]
 
@@ -139,8 +139,10 @@ async def test_forged_rejections_stop_no_node(
 async def test_a_removed_node_loses_its_streams_and_calls(cluster: SimulatedCluster) -> None:
     leader, node = await cluster.leader(), await follower(cluster)
     handshake = replace(forged_handshake(leader, node.id, store_id(node)), from_address="")
-    remote = SimulatedRemote(cluster.network, HOST, leader.address)
-    remote.bind(handshake.cluster_id, handshake.cluster_uid, forward=False, caller=handshake)
+    remote = SimulatedRemote(
+        cluster.network, HOST, leader.address, cluster_id=handshake.cluster_id,
+        cluster_uid=handshake.cluster_uid, to_id=handshake.to_id, caller=handshake, forward=False,
+    )  # fmt: skip
     assert await open_stream(cluster, leader, handshake) is None
     await remote.read_state(timeout=5)
     await leader.raft.change_config(remove=[node.id])
@@ -251,7 +253,7 @@ async def test_a_leader_removes_and_blocks_the_other_of_two_voters(
     cluster: SimulatedCluster,
 ) -> None:
     leader, other = await cluster.leader(), await follower(cluster)
-    await leader.raft.block_machines([other.address])
+    await leader.raft.admin.block_machines([other.address])
     assert (await leader.raft.change_config(remove=[other.id])).member_ids() == {leader.id}
     with pytest.raises(NodeRemoved):
         await other.outcome()
@@ -267,7 +269,7 @@ async def test_an_outgoing_voter_of_a_joint_membership_still_votes(
     other.start()
     assert leader.id in membership(other).conf_state.voters_outgoing
     assert await other.raft.propose(b"x") == b"x:1"
-    assert (await other.raft.leave_joint()).member_ids() == {other.id}
+    assert (await other.raft.admin.leave_joint()).member_ids() == {other.id}
     with pytest.raises(NodeRemoved):
         await leader.outcome()
 
@@ -277,7 +279,7 @@ def test_a_blocked_machine_does_not_return_with_an_empty_directory() -> None:
     async def schedule(cluster: Cluster) -> None:
         a, b, c = add_machines(cluster)
         await start(a, b, c)
-        await a.raft.block_machines([c.address])
+        await a.raft.admin.block_machines([c.address])
         await a.raft.change_config(remove=[c.raft.get_id()])
         with pytest.raises(NodeRemoved):
             await c.outcome()
@@ -286,7 +288,7 @@ def test_a_blocked_machine_does_not_return_with_an_empty_directory() -> None:
         with pytest.raises(JoinRejected, match="is blocked"):
             await c.outcome()
         assert len(membership(a).peers) == 2
-        await a.raft.block_machines([c.address], unblock=True)
+        await a.raft.admin.block_machines([c.address], unblock=True)
         await start(c)
         assert len(voters(c)) == 3
 
@@ -302,7 +304,8 @@ def test_a_new_disk_joins_at_a_high_term() -> None:
         async def raise_terms(term: int) -> None:
             for node, sender in ((a, b), (b, c), (c, a)):
                 ids = node.raft.get_id(), sender.raft.get_id()
-                await node.raft.send_message(Message(MessageType.HEARTBEAT_RESPONSE, *ids, term))
+                message = Message(MessageType.HEARTBEAT_RESPONSE, *ids, term)
+                await inject_message(node, message)
 
         await raise_terms(2**64 - 1)
         await Client().check(*machines)

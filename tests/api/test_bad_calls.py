@@ -14,28 +14,23 @@ from typing import Any
 
 import pytest
 
-from raftify import (
-    Address,
-    Config,
-    LmdbStorage,
-    MemStorage,
-    Peers,
-    Raft,
-    RaftServiceClient,
-    create_client,
-    export_metrics,
-    serve_http,
-)
+from raftify import Config, LmdbStorage, MemStorage, Peers, Raft, RaftServiceClient, create_client
+from raftify.api.admin import NodeAdmin
 from raftify.api.wait import Wait
+from raftify.client.client import ClientAdmin
 from raftify.config import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
+from raftify.monitoring import export_metrics, serve_http
+from raftify.peers import Address
 from raftify.storage import ArchiveReader, KeyValueStorage, LogReader
 from tests.api import bad_calls
 from tests.api.bad_calls import (
     CLIENT,
+    CLIENT_ADMIN,
     FUNCTIONS,
     LOG_READER,
+    NODE_ADMIN,
     RAFT,
     WAIT,
     find_accepted_values,
@@ -95,6 +90,8 @@ async def check_table(owner: Any, table: bad_calls.Table) -> list[str]:
     ("kind", "table"),
     [
         (Raft, RAFT),
+        (NodeAdmin, NODE_ADMIN),
+        (ClientAdmin, CLIENT_ADMIN),
         (Wait, WAIT),
         (RaftServiceClient, CLIENT),
         (LogReader, LOG_READER),
@@ -112,6 +109,7 @@ async def test_methods_of_raft(which: int) -> None:
         raft = nodes[which]
         members = raft.get_peers()
         assert "\n".join(await check_table(raft, RAFT)) == ""
+        assert "\n".join(await check_table(raft.admin, NODE_ADMIN)) == ""
         assert "\n".join(await check_table(raft.wait(0.2), WAIT)) == ""
         assert await raft.propose(b"later", timeout=30) == b"later:1"
         await raft.read_index()
@@ -125,6 +123,7 @@ async def test_methods_of_a_client() -> None:
         address = leader.get_peers()[leader.get_id()].address
         async with create_client(address) as client:
             assert "\n".join(await check_table(client, CLIENT)) == ""
+            assert "\n".join(await check_table(client.admin, CLIENT_ADMIN)) == ""
             assert await client.propose(b"later", timeout=30) == b"later:1"
         assert set(leader.state_machine().counts) == {"later"}
 
@@ -155,8 +154,17 @@ async def test_functions_without_a_node(
     assert "\n".join(await find_accepted_values(functions[name], name, FUNCTIONS[name])) == ""
 
 
-async def check_expressions(calls: list[str], instance: object, **names: object) -> None:
-    """Each call must raise ConfigError for each value of `bad`. One of them is `instance`."""
+def error_for(call: str, bad: object) -> type[Exception]:
+    """Return ConfigError if `bad` has the right type for `call`, and otherwise TypeError."""
+    is_timeout = isinstance(bad, int | float) and "timeout=bad" in call
+    is_address = isinstance(bad, str) and "serve_http(raft, bad)" in call
+    return ConfigError if is_timeout or is_address else TypeError
+
+
+async def check_expressions(
+    calls: list[str], instance: object, expected: Callable[[str, object], Any], **names: object
+) -> None:
+    """Each call must raise `expected(call, bad)` for each `bad`. One of them is `instance`."""
 
     async def run(call: str, bad: object) -> None:
         tools = {"serve_http": serve_http, "export_metrics": export_metrics}
@@ -166,7 +174,7 @@ async def check_expressions(calls: list[str], instance: object, **names: object)
 
     for call in calls:
         for bad in (object(), "text", -1, float("nan"), [None], instance):
-            with pytest.raises(ConfigError):
+            with pytest.raises(expected(call, bad)):
                 await run(call, bad)
 
 
@@ -181,7 +189,7 @@ async def test_sessions_and_monitoring(node: LocalNode) -> None:
         "export_metrics(bad)",
         "export_metrics(raft, bad).__enter__()",
     ]
-    await check_expressions(calls, Tally(), raft=node.raft)
+    await check_expressions(calls, Tally(), error_for, raft=node.raft)
 
 
 INVALID: list[Any] = [

@@ -16,6 +16,7 @@ from raftify.errors import (
     JoinRejected,
     NodeStopped,
     NoLeader,
+    OutcomeUnknown,
     ProposalTooLarge,
     StateMachineError,
     StorageIdentityMismatch,
@@ -39,7 +40,7 @@ async def test_joining(tmp_path: Path, size: int) -> None:
         for node in cluster.nodes.values():
             assert node.machine.order == first_node.machine.order
             assert not node.machine.twice()
-            assert node.raft.get_cluster_size() == size
+            assert len(node.raft.get_peers()) == size
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
@@ -48,7 +49,7 @@ async def test_static_clusters(tmp_path: Path, size: int) -> None:
         await cluster.static(size)
         leader = await cluster.leader()
         assert await leader.raft.propose(b"a") == b"a:1"
-        assert leader.raft.get_cluster_size() == size
+        assert len(leader.raft.get_peers()) == size
         await cluster.wait_until_applied()
         assert all(n.machine.counts == {"a": 1} for n in cluster.nodes.values())
 
@@ -91,7 +92,7 @@ async def test_a_follower_that_lags_receives_a_snapshot(tmp_path: Path) -> None:
             await asyncio.gather(
                 *(first_node.raft.propose(f"k{i}".encode()) for i in range(start, start + 100))
             )
-        await first_node.raft.make_snapshot()
+        await first_node.raft.admin.make_snapshot()
         restarted = cluster.restart(late)
         await cluster.wait_until_applied()
         assert restarted.machine.restored >= 1
@@ -104,8 +105,8 @@ async def test_a_restart_begins_with_the_snapshot(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, snapshot_keep_entries=0) as cluster:
         node = await cluster.bootstrap()
         await asyncio.gather(*(node.raft.propose(f"k{i}".encode()) for i in range(100)))
-        index = await node.raft.make_snapshot()
-        assert node.raft.storage().first_index() == index + 1
+        index = await node.raft.admin.make_snapshot()
+        assert node.raft._node.storage.first_index() == index + 1
         await node.raft.propose(b"later")
         await cluster.stop(node)
         again = cluster.restart(node)
@@ -145,8 +146,8 @@ async def test_several_nodes_join_in_one_change(tmp_path: Path) -> None:
         await nodes[0].raft.join_cluster(tickets)
         await first_node.raft.propose(b"x")
         await cluster.wait_until_applied()
-        assert first_node.raft.get_cluster_size() == 3
-        assert not first_node.raft.inspect().membership.conf_state.voters_outgoing
+        assert len(first_node.raft.get_peers()) == 3
+        assert not first_node.raft.admin.inspect().membership.conf_state.voters_outgoing
 
 
 async def test_the_leader_leaves(tmp_path: Path) -> None:
@@ -158,7 +159,7 @@ async def test_the_leader_leaves(tmp_path: Path) -> None:
         await first_node.task
         leader = await cluster.leader()
         assert await leader.raft.propose(b"b") == b"b:1"
-        assert leader.raft.get_cluster_size() == 2
+        assert len(leader.raft.get_peers()) == 2
 
 
 async def test_a_learner_is_promoted(tmp_path: Path) -> None:
@@ -183,9 +184,9 @@ async def test_campaign(tmp_path: Path) -> None:
         first_node = await cluster.grow_to(2)
         await cluster.wait_until_applied()
         for node in cluster.nodes.values():
-            node.raft.runtime_config.elect = False
-        await first_node.raft.step_down()
-        await cluster.nodes[2].raft.campaign()
+            node.raft.admin.runtime_config.elect = False
+        await first_node.raft.admin.step_down()
+        await cluster.nodes[2].raft.admin.campaign()
         state = cluster.nodes[2].raft._node.state
         await state.wait_until(lambda: state.is_leader, timeout=10, what="winning")
 
@@ -205,7 +206,7 @@ async def test_a_proposal_above_the_limit_is_rejected(tmp_path: Path) -> None:
             with pytest.raises(ProposalTooLarge, match="allows 1000"):
                 await node.raft.propose(b"x" * 1001)
         assert await first_node.raft.propose(b"x" * 1000)
-        with pytest.raises(ConfigError, match="bytes"):
+        with pytest.raises(TypeError, match="bytes"):
             await first_node.raft.propose("text")  # type: ignore[call-overload]
 
 
@@ -213,7 +214,7 @@ async def test_an_exception_in_apply_stops_the_node(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
         await node.raft.propose(b"fine")
-        with pytest.raises(NodeStopped, match="apply of Tally raised ValueError"):
+        with pytest.raises(OutcomeUnknown, match="apply of Tally raised ValueError"):
             await node.raft.propose(b"poison")
         with pytest.raises(StateMachineError, match="ValueError"):
             await node.task
@@ -315,24 +316,32 @@ async def test_quit_ends_all_pending_calls(tmp_path: Path) -> None:
         await asyncio.sleep(0)
         await cluster.stop(first_node)
         await first_node.raft.quit()
-        for task in (*waiting, reading):
-            with pytest.raises(NodeStopped):
+        for task in waiting:
+            with pytest.raises(OutcomeUnknown):
                 await task
+        with pytest.raises(NodeStopped):
+            await reading
 
 
 @pytest.mark.parametrize("timeout", [float("nan"), float("inf"), 0, -1, "5", True])
 async def test_invalid_timeouts_are_rejected(node: LocalNode, timeout: Any) -> None:
-    for call in (node.raft.read_index, node.raft.wait_for_leader, node.raft.make_snapshot):
-        with pytest.raises(ConfigError, match="timeout"):
+    kind = TypeError if isinstance(timeout, str | bool) else ConfigError
+    for call in (node.raft.read_index, node.raft.wait_for_leader, node.raft.admin.make_snapshot):
+        with pytest.raises(kind, match="timeout"):
             await call(timeout=timeout)
-    with pytest.raises(ConfigError, match="timeout"):
+    with pytest.raises(kind, match="timeout"):
         await node.raft.propose(b"x", timeout=timeout)
 
 
 async def test_calls_fail_immediately_if_the_node_was_not_started(tmp_path: Path) -> None:
     storage = LocalCluster(tmp_path).storage(tmp_path / "log")
     raft = Raft.bootstrap(1, free_address(), storage, Tally(), make_config())
-    for call in (raft.propose(b"x"), raft.read_index(), raft.make_snapshot(), raft.campaign()):
+    for call in (
+        raft.propose(b"x"),
+        raft.read_index(),
+        raft.admin.make_snapshot(),
+        raft.admin.campaign(),
+    ):
         with pytest.raises(NodeStopped, match="is not running: start it"):
             await call
     await raft.quit()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from operator import methodcaller
 
 import pytest
 
@@ -59,7 +58,6 @@ async def test_apply_receives_the_data_of_each_caller(cluster: SimulatedCluster)
         assert await client.session().propose(data) == data
         assert await leader.raft.propose(data, term=term) == data
         for node in (leader, other):
-            assert await node.call(methodcaller("propose_nowait", data)) == data
             assert await node.call(partial(in_session, data)) == data
 
 
@@ -73,7 +71,10 @@ async def test_readers_of_the_log_show_the_data(cluster: SimulatedCluster) -> No
         assert entry.data.endswith(data)
         assert data_for_apply(entry.data) == data
         assert view_entry(entry).content == bytes_content(data)
-        assert node.raft.inspect(decoder=bytes.hex).last_entries[-1].text.strip("'") == data.hex()
+        assert (
+            node.raft.admin.inspect(decoder=bytes.hex).last_entries[-1].text.strip("'")
+            == data.hex()
+        )
 
 
 @simulated(machine=Echo)

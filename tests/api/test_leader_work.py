@@ -51,7 +51,7 @@ async def test_the_callbacks_follow_leadership(tmp_path: Path) -> None:
         tasks = [r.node.raft.on_leader_change(r.start, r.stop) for r in (first, second)]
         term = leader.raft.metrics().term
         await first.wait_for(("start", term))
-        await leader.raft.transfer_leader(other.id)
+        await leader.raft.admin.transfer_leader(other.id)
         await first.wait_for(("stop", term))
         assert first.events == [("start", term), ("cancelled", term), ("stop", term)]
         later = other.raft.metrics().term
@@ -94,7 +94,7 @@ async def test_a_callback_is_called_again_after_an_exception(
             await work.close()
         assert [event for event, _ in recorder.events] == ["broken", "start", "cancelled", "stop"]
         assert "on_leader_change callback failed in term" in caplog.text
-        with pytest.raises(ConfigError, match="a function that takes the term"):
+        with pytest.raises(TypeError, match="a function that takes the term"):
             node.raft.on_leader_change(None)  # type: ignore[arg-type]
 
 
@@ -107,14 +107,14 @@ async def test_a_former_leader_cannot_propose_with_its_old_term(tmp_path: Path) 
         assert await leader.raft.propose(b"e1", term=term) == b"e1:1"
         with pytest.raises(NotLeader):
             await other.raft.propose(b"e2", term=term)
-        await leader.raft.transfer_leader(other.id)
+        await leader.raft.admin.transfer_leader(other.id)
         with pytest.raises(NotLeader):
             await leader.raft.propose(b"e3", term=term)
-        await other.raft.transfer_leader(leader.id)
+        await other.raft.admin.transfer_leader(leader.id)
         await leader.raft.wait(10).leader(leader.id)
         with pytest.raises(NotLeader, match=f"for the leader of term {term}"):
             await leader.raft.propose(b"e4", term=term)
         assert set(leader.machine.counts) == {"e1"}
         for invalid in (0, -1, True, 1.5):
-            with pytest.raises(ConfigError, match="term"):
+            with pytest.raises(ConfigError if type(invalid) is int else TypeError, match="term"):
                 await leader.raft.propose(b"e5", term=invalid)  # type: ignore[arg-type]

@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify import create_client
-from raftify.core import Message, MessageType
-from raftify.errors import ConfigError, DeadlineExceeded, NotLeader, QueryFailed, RaftifyError
+from raftify import Config, create_client
+from raftify.errors import ConfigError, DeadlineExceeded, QueryFailed, RaftifyError
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
 
@@ -54,7 +53,7 @@ async def test_a_failed_query_does_not_stop_the_node(tmp_path: Path) -> None:
             await node.raft.query(b"broken")
         with pytest.raises(QueryFailed, match="returned str, not bytes"):
             await node.raft.query(b"text")
-        with pytest.raises(ConfigError, match="a query must be bytes"):
+        with pytest.raises(TypeError, match="a query must be bytes"):
             await node.raft.query("e")  # type: ignore[call-overload]
         async with create_client(node.address) as client:
             with pytest.raises(QueryFailed, match="failed"):
@@ -80,23 +79,26 @@ async def test_only_a_stale_query_works_without_a_leader(tmp_path: Path) -> None
             await follower.raft.query(b"e", timeout=0.2)
 
 
-async def test_the_log_is_compacted_up_to_the_snapshot(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path, compaction_batch_entries=3) as cluster:
+async def test_the_log_is_compacted_up_to_the_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Config, "_compaction_batch_entries", 3)
+    async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
         for number in range(20):
             await node.raft.propose(f"e{number}".encode())
         before = node.raft.metrics().compacted_index
-        assert await node.raft.purge_log(10) == before  # there is no snapshot yet
-        index = await node.raft.make_snapshot()
+        assert await node.raft.admin.purge_log(10) == before  # there is no snapshot yet
+        index = await node.raft.admin.make_snapshot()
         assert (
             node.raft.metrics().compacted_index == before
         )  # the last entries before the snapshot are kept
-        assert await node.raft.purge_log(10) == 10
-        assert await node.raft.purge_log(5) == 10
-        assert await node.raft.purge_log(index + 100) == index
+        assert await node.raft.admin.purge_log(10) == 10
+        assert await node.raft.admin.purge_log(5) == 10
+        assert await node.raft.admin.purge_log(index + 100) == index
         assert node.raft.metrics().compacted_index == index
         with pytest.raises(ConfigError):
-            await node.raft.purge_log(-1)
+            await node.raft.admin.purge_log(-1)
         assert await node.raft.propose(b"e0") == b"e0:2"
 
 
@@ -105,7 +107,7 @@ async def test_disabled_elections(tmp_path: Path) -> None:
         leader, follower = await cluster.leader_and_follower()
         others = [n for n in cluster.nodes.values() if n is not leader]
         for node in others:
-            node.raft.runtime_config.elect = False
+            node.raft.admin.runtime_config.elect = False
         term = leader.raft.metrics().term
         await leader.raft.quit(handover=False)
         await leader.task
@@ -113,7 +115,7 @@ async def test_disabled_elections(tmp_path: Path) -> None:
         with pytest.raises(DeadlineExceeded):
             # Several election timeouts. With elections, there would be a new leader.
             await follower.raft.wait(2.5).until(lambda m: m.term > term, "an election")
-        await follower.raft.campaign()
+        await follower.raft.admin.campaign()
         await follower.raft.wait(10).leader(follower.id)
 
 
@@ -121,7 +123,7 @@ async def test_disabled_heartbeats_cause_an_election(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
-        leader.raft.runtime_config.heartbeat = False
+        leader.raft.admin.runtime_config.heartbeat = False
         await follower.raft.wait(20).until(lambda m: m.term > term, "another election")
 
 
@@ -130,7 +132,7 @@ async def test_disabled_ticks(tmp_path: Path) -> None:
         leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
         for node in cluster.nodes.values():
-            node.raft.runtime_config.tick = False
+            node.raft.admin.runtime_config.tick = False
         with pytest.raises(DeadlineExceeded):
             await follower.raft.wait(2.5).until(lambda m: m.term > term, "an election")
         # Entries are still replicated. A follower outside the quorum can learn of their commit only
@@ -143,32 +145,11 @@ async def test_step_down(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader, follower = await cluster.leader_and_follower()
         term = leader.raft.metrics().term
-        await follower.raft.step_down()
+        await follower.raft.admin.step_down()
         assert leader.raft.is_leader()
-        await leader.raft.step_down()
+        await leader.raft.admin.step_down()
         assert not leader.raft.is_leader()
         metrics = await leader.raft.wait(20).until(
             lambda m: bool(m.leader_id) and m.term > term, "another leader"
         )
         assert metrics.leader_id
-
-
-async def test_ping_works_only_on_the_leader(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await cluster.leader_and_follower()
-        await leader.raft.ping()
-        with pytest.raises(NotLeader):
-            await follower.raft.ping()
-
-
-async def test_send_message(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await cluster.leader_and_follower()
-        term = follower.raft.metrics().term
-        message = Message(
-            msg_type=MessageType.TIMEOUT_NOW, to=follower.id, from_=leader.id, term=term
-        )
-        await follower.raft.send_message(message)
-        await follower.raft.wait(10).leader(follower.id)
-        with pytest.raises(ConfigError, match="expected a Message"):
-            await follower.raft.send_message(b"x")  # type: ignore[arg-type]

@@ -24,7 +24,14 @@ import raftify
 from raftify import AbstractStateMachine, Config, MemStorage, blocking
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
-from raftify.errors import ConfigError, NodeStopped, StateMachineError, StorageLocked
+from raftify.errors import (
+    ConfigError,
+    NodeStopped,
+    OutcomeUnknown,
+    StateMachineError,
+    StorageLocked,
+)
+from raftify.monitoring import RunningState
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from scripts.generate import blocking_stub
 from tests.support.ports import free_address
@@ -175,10 +182,12 @@ def test_the_framework_returns_blocking_objects() -> None:
     with blocking.Raft.bootstrap(1, address, MemStorage(), machine, CONFIG) as raft:
         assert raft.wait().leader().leader_id == next(raft.watch()).leader_id == 1
         assert assert_type(raft.state_machine(), Inverse) is machine
-        assert raft.session().propose(b"2") == raft.propose_nowait(b"2").result() == b"0.5"
+        assert raft.session().propose(b"2") == raft.propose(b"2") == b"0.5"
         assert blocking.Raft.request_id(free_address(), address).reserved_id == 2
         with blocking.create_client(address) as client:
             assert client.propose(b"4") == client.session().propose(b"4") == b"0.25"
+            assert client.admin.make_snapshot() == raft.admin.make_snapshot()
+            assert client.admin.inspect().node_id == raft.admin.inspect().node_id == 1
     assert raft.metrics().has_ended
 
 
@@ -191,7 +200,8 @@ def test_a_failed_start_raises(raft: blocking.Raft[Inverse], options: Any) -> No
 def test_a_failed_node_is_reported(options: Any) -> None:
     stack = ExitStack()
     raft = stack.enter_context(blocking.Raft.open(Inverse(), **options))
-    raft.propose_nowait(b"0")
+    with pytest.raises(OutcomeUnknown):
+        raft.propose(b"0")
     with pytest.raises(StateMachineError):
         raft.wait_until_stopped()
     with pytest.raises(NodeStopped, match="ZeroDivisionError"):
@@ -223,13 +233,13 @@ def test_leader_work_makes_calls_and_is_cancelled(raft: blocking.Raft[Inverse]) 
             record("end")
 
     task = raft.on_leader_change(start, lambda _: record("stop"))
-    for end in (raft.step_down, task.close):
+    for end in (raft.admin.step_down, task.close):
         assert events.get() == ("start", 10)
         end()
         assert [events.get(), events.get()] == [("end", 10), ("stop", 10)]
     threads[0].join(30)
     assert not threads[0].is_alive()
-    with pytest.raises(ConfigError, match="without `async`"):
+    with pytest.raises(TypeError, match="without `async`"):
         raft.on_leader_change(asyncio.sleep)
 
 
@@ -289,7 +299,7 @@ def test_the_stop_continues_after_ctrl_c(options: Any) -> None:
     assert not raft.metrics().has_ended
     interrupted.set()
     loop_thread._PROCESS.end_blocks()
-    assert raft.metrics().running_state is raftify.RunningState.STOPPED
+    assert raft.metrics().running_state is RunningState.STOPPED
 
 
 def test_typed_entries_and_queries_return_values(options: dict[str, Any]) -> None:
@@ -303,5 +313,5 @@ def test_typed_entries_and_queries_return_values(options: dict[str, Any]) -> Non
         assert assert_type(client.query(GetTotal()), Total) == Total(5)
         assert client.propose(Reset()) is None
         assert raft.query(GetTotal()) == Total(0)
-        last = raft.inspect(decoder=Add | Reset).last_entries[-1]
+        last = raft.admin.inspect(decoder=Add | Reset).last_entries[-1]
         assert last.text == str(Reset())

@@ -8,11 +8,13 @@ import signal
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import grpc
 import pytest
 
 from raftify import Config, RaftServiceClient, TlsConfig, create_client
+from raftify.client.client import InternalClient
 from raftify.errors import NoLeader, OutcomeUnknown, PeerUnreachable, PermissionDenied
 from raftify.transport import connect
 from raftify.transport.connection import channel as channels
@@ -40,7 +42,7 @@ def client_of(address: str, config: Config | None = None) -> RaftServiceClient:
         target = address if address == reachable else closed
         return connect(target, config, cluster_id=cluster_id, to_id=to_id)
 
-    return create_client(address, config=config, connect=through_firewall, timeout=20)
+    return InternalClient(through_firewall, Random(), address, config=config, timeout=20)
 
 
 async def batches(*entries: bytes) -> AsyncIterator[pb.ProposeBatch]:
@@ -110,13 +112,13 @@ async def test_members_check_the_certificate_before_they_forward(tmp_path: Path)
             with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
                 await client.change_config(add_learners=[leader.id])
             with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
-                await client.transfer_leader(node.id)
+                await client.admin.transfer_leader(node.id)
         assert len((await cluster.leader()).raft.metrics().membership.conf_state.voters) == 3
         operator = Config(tls=authority.tls("operator", "operator"))
         async with client_of(node.address, operator) as admin:
             changed = await admin.add_learner(9, free_address(), blocking=False)
             assert changed.conf_state.learners == (9,)
-            assert await admin.transfer_leader(node.id) == node.id
+            assert await admin.admin.transfer_leader(node.id) == node.id
 
 
 async def test_an_existing_client_replaces_a_frozen_leader(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftify.client import create_client
-from raftify.core.types import ConfChangeSingle, ConfChangeType, Message, MessageType
+from raftify.core.types import ConfChangeSingle, ConfChangeType
 from raftify.errors import (
     OutcomeUnknown,
 )
@@ -49,7 +49,7 @@ async def test_all_other_calls() -> None:
         assert await client.change_config(add={4: "127.0.0.1:4"}) == cluster.membership
         assert cluster.changes[0].changes == (ConfChangeSingle(ConfChangeType.ADD_NODE, 4),)
         assert decode_peers(cluster.changes[0].context) == (Peer(4, "127.0.0.1:4"),)
-        assert await client.leave_joint() == cluster.membership
+        assert await client.admin.leave_joint() == cluster.membership
         ticket = await client.request_id("127.0.0.1:9")
         assert (ticket.reserved_id, ticket.cluster_id, ticket.leader_addr) == (
             9,
@@ -62,14 +62,10 @@ async def test_all_other_calls() -> None:
         view = await client.get_cluster_view()
         assert await client.get_peers() == view.membership.peers != {}
         assert (view.node_id, view.leader_id, view.cluster_id) == (1, 1, cluster.cluster_id)
-        assert (await client.inspect()).node_id == 2
-        assert await client.make_snapshot() == 77
+        assert (await client.admin.inspect()).node_id == 2
+        assert await client.admin.make_snapshot() == 77
         assert cluster.calls("make_snapshot") == [0, 1, 0]
         cluster.nodes[2].applied.append(b"state of 2")
         assert await client.read_state() == b"state of 2"
         assert await client.initialize({2: "127.0.0.1:2"}) == cluster.membership_of([2], index=1)
         assert list(cluster.nodes[2].founded.values()) == [Peer(2, "127.0.0.1:2")]
-        await client.send_message(
-            Message(MessageType.HEARTBEAT, to=2, from_=1, term=1), store_id="one"
-        )
-        assert cluster.nodes[2].messages[0].msg_type is MessageType.HEARTBEAT

@@ -1,4 +1,4 @@
-"""Membership changes with add_learner, change_membership, add_peer and add_peers."""
+"""Membership changes with add_learner, change_membership and add_peers."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def test_add_learner_without_a_running_node(node: LocalNode) -> None:
     membership = await node.raft.add_learner(3, free_address(), blocking=False)
     assert membership.conf_state.learners == (2, 3)
     with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
-        await node.raft.wait_for_member(9)
+        await node.raft.admin.wait_for_member(9)
     with pytest.raises(ConfigError, match="address"):
         await node.raft.add_learner(4, "nowhere")
 
@@ -112,7 +112,7 @@ async def test_add_peer_and_add_peers(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()
         two, three, four = (start_waiting(cluster, i) for i in (2, 3, 4))
-        await first_node.raft.add_peer(2, two.address)
+        await first_node.raft.add_peers({2: two.address})
         membership = await first_node.raft.add_peers(
             Peers([Peer(3, three.address), Peer(4, four.address, initial_role=InitialRole.LEARNER)])
         )
@@ -126,20 +126,22 @@ async def test_add_peer_and_add_peers(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("voters", "message"),
+    ("voters", "message", "kind"),
     [
-        ((), "at least one voter"),
-        ({0}, "node id"),
-        ([1, 1], "twice"),
-        ([1, 2, 2], "twice"),
-        ("12", "voters must be node ids"),
-        (7, "voters must be node ids"),
-        ({2: "nowhere"}, "address"),
-        ({"1"}, "node id"),
+        ((), "at least one voter", ConfigError),
+        ({0}, "node id", ConfigError),
+        ([1, 1], "twice", ConfigError),
+        ([1, 2, 2], "twice", ConfigError),
+        ("12", "voters must be node ids", TypeError),
+        (7, "voters must be node ids", TypeError),
+        ({2: "nowhere"}, "address", ConfigError),
+        ({"1"}, "node id", TypeError),
     ],
 )
-async def test_invalid_voters_are_rejected(node: LocalNode, voters: object, message: str) -> None:
-    with pytest.raises(ConfigError, match=message):
+async def test_invalid_voters_are_rejected(
+    node: LocalNode, voters: object, message: str, kind: type[Exception]
+) -> None:
+    with pytest.raises(kind, match=message):
         await node.raft.change_membership(voters)  # type: ignore[arg-type]
     with pytest.raises(ConfChangeRejected, match="contains no address for node 2"):
         await node.raft.change_membership({1, 2})

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify import Config, InitialRole, Peer, Peers, RaftConfig, ReadOnlyOption
+from raftify import Config, InitialRole, Peer, Peers, RaftConfig
+from raftify.core import ReadOnlyOption
 from raftify.errors import ConfigError, StorageError
 from raftify.storage.lmdb.storage import LmdbStorage
 
@@ -121,7 +122,7 @@ def test_all_problems_are_reported_together(tmp_path: Path) -> None:
         Config.load(path, environment={"RAFTIFY_SHUTDOWN_TIMEOUT": "never"})
     text = str(caught.value)
     for part in (
-        "unknown setting 'tick'; valid settings: accept_state_difference_until, archive_comp",
+        "unknown setting 'tick'; valid settings: accept_state_difference_until, bootstrap_from",
         "tick_interval must be a number, not 'soon'",
         "lmdb_map_size must be above 0, not -1",
         "cluster_id must be a non-empty string",
@@ -141,7 +142,7 @@ def test_all_problems_are_reported_together(tmp_path: Path) -> None:
             '[[initial_peers]]\nnode_id = 1\naddress = "a:1"\nport = 2',
             "unknown key 'port' of a peer",
         ),
-        ('[[initial_peers]]\nnode_id = "1"\naddress = "a:1"', "a node id must be an integer"),
+        ('[[initial_peers]]\nnode_id = "1"\naddress = "a:1"', "a node id must be a whole number"),
         ('[[initial_peers]]\nnode_id = 1\naddress = "a"', "invalid address"),
         ('[[initial_peers]]\nnode_id = 1\naddress = "a:1"\nrole = "king"', "one of voter, learner"),
         ("raft_config = 3", "raft_config must be a table of settings"),

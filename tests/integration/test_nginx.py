@@ -7,11 +7,13 @@ import re
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 
 from raftify import create_client
+from raftify.client.client import InternalClient
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from tests.support.cli_process import CliProcess, Servers
@@ -66,7 +68,7 @@ async def test_no_write_fails_after_a_mebibyte(proxy: str) -> None:
     def connect_only_to_proxy(address: str, *arguments: Any, **options: Any) -> RemoteNode:
         return connect(address if address == proxy else closed, *arguments, **options)
 
-    async with create_client(proxy, connect=connect_only_to_proxy, timeout=30) as client:
+    async with InternalClient(connect_only_to_proxy, Random(), proxy, timeout=30) as client:
         for count in range(1, 41):
             result = await client.propose(b"x" * 100_000)
             assert result.endswith(b":%d" % count)

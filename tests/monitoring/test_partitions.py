@@ -10,9 +10,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify import ProblemKind
 from raftify.concurrency.tasks import settle
 from raftify.errors import RaftifyError
+from raftify.monitoring import ProblemKind
 from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.links import CHECK_LINK
 from raftify.monitoring.poller import ClusterPoller
@@ -329,9 +329,9 @@ async def test_the_lag_of_a_silent_member_after_an_election(cluster: SimulatedCl
         await old.raft.propose(b"x")
     await cluster.converge()
     cluster.network.isolate(silent.name)
-    await old.raft.transfer_leader(new.id)
+    await old.raft.admin.transfer_leader(new.id)
     await new.raft.propose(b"x")
-    report = new.raft.inspect()
+    report = new.raft.admin.inspect()
     lags = {
         labels["peer_id"]: value
         for name, _, labels, value in _samples(Health("", "", ""), report)

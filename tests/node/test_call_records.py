@@ -15,7 +15,6 @@ import pytest
 from raftify import (
     AbstractLogEntry,
     AbstractStateMachine,
-    BinaryWriter,
     Config,
     LmdbStorage,
     Raft,
@@ -23,11 +22,13 @@ from raftify import (
 )
 from raftify.errors import (
     NodeStopped,
+    OutcomeUnknown,
     QueryFailed,
     RejectEntry,
     StateMachineError,
     UnsupportedCommand,
 )
+from raftify.state_machine import BinaryWriter
 from raftify.testing import MemoryNetwork
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import Problem, ProblemKind
@@ -112,7 +113,7 @@ async def warning_for(cluster: SimulatedCluster, node: SimulatedNode, name: str)
     # That kind would make `status` and `can-stop` treat the node as blocked.
     assert ProblemKind.STATE_MACHINE not in [each.kind for each in node.runtime.state.problems]
     assert name in problem.text
-    assert name in [each.name for each in node.raft.inspect().problems]
+    assert name in [each.name for each in node.raft.admin.inspect().problems]
     return problem
 
 
@@ -151,7 +152,7 @@ async def test_a_method_that_cancels_its_task_fails_the_node(
     machine = type("Cancelling", (Tally,), {name: cancel_own_task})()
     raft = real_node(machine, tmp_path)
     running = asyncio.create_task(raft.run())
-    with suppress(NodeStopped):
+    with suppress(NodeStopped, OutcomeUnknown):
         await raft.propose(b"entry")
     with pytest.raises(NodeStopped) as failure:
         await running
@@ -202,7 +203,7 @@ async def test_the_node_continues_and_names_the_method(
     elif name == "snapshot":
         setattr(kind, name, staticmethod(method))  # the first snapshot must succeed
         with pytest.raises(StateMachineError):
-            await node.raft.make_snapshot()
+            await node.raft.admin.make_snapshot()
     problem = await warning_for(cluster, node, name)
     assert problem.text in messages(caplog, logging.WARNING)
     assert "private data" not in problem.text
@@ -225,7 +226,7 @@ async def test_a_warning_ends_and_a_refused_query_causes_none(cluster: Simulated
         with pytest.raises(QueryFailed):
             await node.raft.query(b"refused")
         await asyncio.sleep(1)
-    assert node.raft.inspect().problems == ()
+    assert node.raft.admin.inspect().problems == ()
 
 
 # -- slow methods ---------------------------------------------------------------------------

@@ -12,7 +12,8 @@ from dataclasses import replace
 from typing import BinaryIO, TypeVar
 
 from raftify.callers import Caller
-from raftify.client import RaftServiceClient, create_client
+from raftify.client import RaftServiceClient
+from raftify.client.client import InternalClient
 from raftify.config import Config
 from raftify.core.types import ConfChangeV2, ConfState, Message, Snapshot
 from raftify.errors import DeadlineExceeded, NotLeader, PeerRejected, PeerUnreachable, RaftifyError
@@ -68,7 +69,6 @@ class FakeNode:
         self.script: Script = deque()
         self.calls: list[str] = []
         self.applied: list[bytes] = []
-        self.messages: list[Message] = []
         self.founded = Peers()
         self.timeouts: list[float] = []
         self.membership: Membership | None = None
@@ -124,9 +124,7 @@ class FakeRemote:
         self.applied_index = 0
         self.cluster_id = self.cluster_uid = ""
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
         self.cluster_id, self.cluster_uid = cluster_id, cluster_uid
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
@@ -255,10 +253,6 @@ class FakeRemote:
         await self.node.enter("inspect", timeout, leader_only=False)
         return report(self.node.node_id, state_machine="größe")
 
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        await self.node.enter("send_message", timeout, leader_only=False)
-        self.node.messages.append(message)
-
     async def close(self) -> None:
         self.closed = True
         for call in self._reads:
@@ -280,7 +274,6 @@ class FakeService(FakeRemote):
         *,
         timeout: float,
         what: str,
-        repeatable: bool,
     ) -> T:
         """Do not forward the call: these nodes do not know each other."""
         return await send(self, timeout)
@@ -376,12 +369,12 @@ class FakeCluster:
         return remote
 
     def client(self, *seeds: int, timeout: float = 10.0, cluster_id: str = "") -> RaftServiceClient:
-        return create_client(
+        return InternalClient(
+            self.connect,
+            random.Random(1),
             [address_of(i) for i in seeds or (1,)],
             timeout=timeout,
             cluster_id=cluster_id,
-            connect=self.connect,
-            source=random.Random(1),
         )
 
 

@@ -179,7 +179,6 @@ class FakeNode:
         *,
         timeout: float,
         what: str,
-        repeatable: bool,
     ) -> T:
         """Process the call on this node. It does not check whether it leads."""
         return await send(self, timeout)
@@ -379,9 +378,6 @@ class FakeNode:
     async def inspect(self, *, timeout: float) -> NodeReport:
         self._called("inspect", timeout=timeout)
         return report(1)
-
-    async def send_message(self, message: Message, *, timeout: float) -> None:
-        self._called("send_message", message, timeout=timeout)
 
 
 MEMBERSHIP = Membership(

@@ -31,7 +31,7 @@ METHODS: Final = {m.name: m for m in pb.DESCRIPTOR.services_by_name["RaftService
 MOST_PROPOSAL: Final = 1 << 16
 FAR: Final = (1 << 64) - 1
 NO_REQUEST: Final = b"\x0a\x7f\x00"
-#: Above Config.max_grpc_message_bytes.
+#: Above Config.max_message_bytes.
 OVERSIZED: Final = b"\x0a\x85\x80\x80\x04" + b"x" * (8 << 20)
 
 
@@ -60,11 +60,6 @@ def blocking(*names: str) -> bytes:
     return pb.BlockMachinesRequest(machines=pb.MachineNames(names=names)).SerializeToString()
 
 
-def message(**fields: int) -> bytes:
-    given = {"from": 2, "to": 1, "term": 1, **fields}
-    return pb.SendMessageRequest(message=epb.Message(**given)).SerializeToString()  # type: ignore[arg-type]
-
-
 #: The requests for each call, with the expected error ("OK" for a valid request). In addition, each
 #: call is tested with NO_REQUEST and OVERSIZED.
 REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
@@ -72,12 +67,6 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     "InstallSnapshot": {"empty": (b"", "MalformedMessage")},
     "ProposeStream": {"empty": (b"", "OK")},
     "QueryStream": {"empty": (b"", "OK")},
-    "SendMessage": {
-        "empty": (b"", "PermissionDenied"),
-        "without a sender": (message(**{"from": 0}), "PermissionDenied"),
-        "a local message type": (message(msg_type=epb.MsgHup), "StepLocalMessage"),
-        "a snapshot without its file": (message(msg_type=epb.MsgSnapshot), "MalformedMessage"),
-    },
     "Propose": {
         "empty": (b"", "OK"),
         "too large": (
@@ -206,7 +195,7 @@ CASES: Final = [(name, what, *row) for name, rows in REQUESTS.items() for what, 
 async def one_node() -> AsyncIterator[tuple[Raft, Target]]:
     address = free_address()
     config = make_config(
-        max_proposal_bytes=MOST_PROPOSAL, max_grpc_message_bytes=4 << 20, proposal_timeout=5.0
+        max_proposal_bytes=MOST_PROPOSAL, max_message_bytes=4 << 20, proposal_timeout=5.0
     )
     async with Raft.bootstrap(1, address, MemStorage.create(), Tally(), config) as raft:
         await raft.wait_for_leader(timeout=30)

@@ -23,9 +23,9 @@ from raftify.storage.key_value.interface import Backend, Item, KeyValueStore
 
 
 def check_backend(backend: object) -> None:
-    """Raise ConfigError unless `backend` can be called with a directory to get a store."""
+    """Raise TypeError or ConfigError unless `backend` can be called with a directory to get a store."""
     if not callable(backend):
-        raise ConfigError(
+        raise TypeError(
             f"backend must be a subclass of KeyValueStore, not an instance of "
             f"{type(backend).__name__}: pass the class, which raftify calls with a directory"
         )

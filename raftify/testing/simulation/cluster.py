@@ -15,8 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, ParamSpec, TypeVar
 
-from raftify.client import create_client
-from raftify.client.client import RaftServiceClient
+from raftify.client.client import InternalClient, RaftServiceClient
 from raftify.config import Config
 from raftify.errors import ConfigError, RaftifyError
 from raftify.peers import ClusterJoinTicket, InitialRole, Peer, Peers
@@ -361,19 +360,20 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
             name: name of the client's machine in the network and in traces. By default, "client1"
                 and so on.
             timeout: default timeout of the client's calls in seconds.
-            spread_reads: turn on `Config.spread_reads` for this client.
+            spread_reads: see `RaftServiceClient`.
         """
         if not name:
             self._clients += 1
             name = f"client{self._clients}"
         host = Host(name, None)
         self.network.register_host(name)
-        return create_client(
+        return InternalClient(
+            partial(self._connect, host),
+            Random(f"{self.seed}/{name}"),
             addresses or [node.address for node in self.nodes.values()],
             timeout=timeout,
-            config=replace(self.config, spread_reads=True) if spread_reads else self.config,
-            connect=partial(self._connect, host),
-            source=Random(f"{self.seed}/{name}"),
+            spread_reads=spread_reads,
+            config=self.config,
         )
 
     def _connect(self, host: Host, address: str, config: Config, **target: Any) -> RemoteNode:

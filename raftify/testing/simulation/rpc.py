@@ -20,6 +20,7 @@ from raftify.errors import (
     PeerUnreachable,
     RaftifyError,
 )
+from raftify.errors.effects import interrupted_by
 from raftify.testing.simulation.network import (
     ConnectionBroken,
     Host,
@@ -87,10 +88,8 @@ class SimulatedRemote(GrpcRemoteNode):
     def applied_index(self) -> int:
         return self._applied_index
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
-        super().bind(cluster_id, cluster_uid, forward=forward, caller=caller)
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
+        super().bind(cluster_id, cluster_uid, forward=forward)
         self._queries.metadata = self._metadata
 
     def _enter_loop(self) -> None:
@@ -281,7 +280,8 @@ class CallServer:
         except asyncio.CancelledError:
             if not self._closing:
                 raise
-            response = _ERROR + encode_error(NodeStopped("this node is stopping"))
+            stop = NodeStopped("this node is stopping")
+            response = _ERROR + encode_error(interrupted_by(stop) if rpc.is_mutation else stop)
         reply(response)
 
     async def close(self) -> None:

@@ -294,9 +294,9 @@ class GrpcSnapshotSender(SnapshotSender):
             raise StreamEnded
         await _write(call, first_chunk(message))
         max_chunk_bytes = max_payload_bytes(
-            negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
+            negotiated_message_bytes(answer, self._config.max_message_bytes)
         )
-        chunk_bytes = min(self._config.snapshot_chunk_bytes, max_chunk_bytes)
+        chunk_bytes = min(self._config._snapshot_chunk_bytes, max_chunk_bytes)
         while file is not None and (chunk := await file.next_chunk(chunk_bytes)):
             await _write(call, chunk)
         await finish_writing(call)

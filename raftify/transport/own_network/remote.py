@@ -47,13 +47,14 @@ class NetworkRemote(RpcClient):
         *,
         cluster_id: str = "",
         to_id: int = 0,
+        caller: Handshake | None = None,
         on_closed: Callable[[RemoteNode], None] | None = None,
     ) -> None:
         self._network = network
         self._address = address
         self._config = config
         self._to_id = to_id
-        self._caller: Handshake | None = None
+        self._caller = caller
         self._metadata = caller_metadata(cluster_id, to_id)
         self._on_closed = on_closed
         self._is_closed = False
@@ -64,11 +65,7 @@ class NetworkRemote(RpcClient):
     def applied_index(self) -> int:
         return self._proposals.applied_index
 
-    def bind(
-        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
-    ) -> None:
-        if caller is not None:
-            self._caller, self._to_id = caller, caller.to_id
+    def bind(self, cluster_id: str, cluster_uid: str, *, forward: bool) -> None:
         self._metadata = caller_metadata(
             cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
         )

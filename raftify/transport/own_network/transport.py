@@ -77,10 +77,14 @@ class NetworkTransport(SendingTransport):
         assert self._service is not None
         own = self._service.handshake(to_id)
         remote = NetworkRemote(
-            self._network, address, self._config, to_id=to_id, on_closed=self._forget_remote
+            self._network,
+            address,
+            self._config,
+            to_id=to_id,
+            caller=own if own.from_id != INVALID_ID else None,
+            on_closed=self._forget_remote,
         )
-        caller = own if own.from_id != INVALID_ID else None
-        remote.bind(own.cluster_id, own.cluster_uid, forward=False, caller=caller)
+        remote.bind(own.cluster_id, own.cluster_uid, forward=False)
         self._remotes[remote] = None
         return remote
 

@@ -79,7 +79,7 @@ VERSION_KEY: Final = "raftify-program-version"
 MAX_VERSION_BYTES: Final = 256
 #: In the initial metadata of the response: the id of the node that accepted the handshake.
 ACCEPTED_KEY: Final = "raftify-accepted-by"
-#: The largest message that the sender of the metadata accepts (`Config.max_grpc_message_bytes`). It
+#: The largest message that the sender of the metadata accepts (`Config.max_message_bytes`). It
 #: is in the initial metadata of a response, and in the request of a stream of proposals or queries.
 LIMIT_KEY: Final = "raftify-max-message-bytes"
 #: In the trailing metadata of a stream of proposals or queries: the id of the last item that the
@@ -352,26 +352,6 @@ def check_messages(messages: Sequence[Message], handshake: Handshake, *, to_id: 
             )
         if message.msg_type in _NOT_IN_A_BATCH:
             _check_type(message)
-
-
-def validate_unary_message(message: Message, *, to_id: int) -> None:
-    """Check a message that came outside of a stream.
-
-    Raises:
-        PeerRejected: the message has no sender, or is for another node.
-        StepLocalMessage: the message has a local type.
-        MalformedMessage: the message is a snapshot without a file.
-    """
-    if message.from_ == INVALID_ID:
-        raise PeerRejected(
-            f"the {message.msg_type.name} message has no sender: set `from` to the id of a member"
-        )
-    if message.to != to_id:
-        raise PeerRejected(
-            f"this is node {to_id}, but the {message.msg_type.name} message is for node "
-            f"{message.to}: check the address"
-        )
-    _check_type(message)
 
 
 def _check_type(message: Message) -> None:

@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager, contextmanager
 from random import Random
 from typing import TypeVar
 
-from raftify.client.membership import MembershipChanges
+from raftify import Raft, RaftServiceClient
 from raftify.core.types import ConfChangeTransition
-from raftify.errors import PendingConfChange, RaftifyError, Rejected
+from raftify.errors import NodeStopped, PendingConfChange, RaftifyError, Rejected
 from raftify.peers import ClusterJoinTicket, InitialRole, Membership, Peer, Peers
 from raftify.testing.fault_injection.context import (
     Actor,
@@ -98,7 +98,7 @@ class MembershipNemesis(Actor):
         """Count the error. Unless the change was rejected, it may still be applied later."""
         context = self.context
         context.outcomes[f"{name}: {error_name(error)}"] += 1
-        if not isinstance(error, Rejected):
+        if not isinstance(error, Rejected | NodeStopped):
             context.membership_unknown_until = context.now + _MAX_REQUEST_DELAY
 
     async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
@@ -121,7 +121,7 @@ class MembershipNemesis(Actor):
         return self.context.pick_node(self.random)
 
     @asynccontextmanager
-    async def _connect(self) -> AsyncIterator[MembershipChanges]:
+    async def _connect(self) -> AsyncIterator[Raft | RaftServiceClient]:
         """Return a random node or an external client, which have the same methods."""
         if self.random.random() < 0.6:
             yield self._node().raft
@@ -190,8 +190,9 @@ class MembershipNemesis(Actor):
         node = await self._start_machine()
         role = self.random.choice([InitialRole.VOTER, InitialRole.VOTER, InitialRole.LEARNER])
         async with self._connect() as changes:
-            membership = await changes.add_peer(node.id, node.address, role, timeout=_TIMEOUT)
-        self._check_added(membership, Peer(node.id, node.address, initial_role=role))
+            peer = Peer(node.id, node.address, initial_role=role)
+            membership = await changes.add_peers(Peers([peer]), timeout=_TIMEOUT)
+        self._check_added(membership, peer)
 
     async def _add_several_peers(self) -> None:
         """Add two machines with metadata in one change. One of them may be a learner."""
@@ -206,7 +207,7 @@ class MembershipNemesis(Actor):
         async with self._connect() as changes:
             membership = await changes.add_peers(Peers(peers), timeout=_TIMEOUT)
             if random.random() < 0.5:
-                await changes.wait_for_member(peers[0].node_id, timeout=_TIMEOUT)
+                await changes.admin.wait_for_member(peers[0].node_id, timeout=_TIMEOUT)
         for peer in peers:
             self._check_added(membership, peer)
 
@@ -363,11 +364,11 @@ class MembershipNemesis(Actor):
             return
         await sleep_until_end(self.context, self.random.uniform(0, 5))
         async with self._connect() as changes:
-            await changes.leave_joint(timeout=_TIMEOUT)
+            await changes.admin.leave_joint(timeout=_TIMEOUT)
 
     async def _raise_feature_level(self) -> None:
         async with self._connect() as changes:
-            await changes.raise_feature_level(timeout=_TIMEOUT)
+            await changes.admin.raise_feature_level(timeout=_TIMEOUT)
 
     async def _change_address_while_down(self) -> None:
         self._check_capacity(1)
@@ -425,7 +426,7 @@ class MembershipNemesis(Actor):
             await asyncio.sleep(0.5)
             return False
         if conf_state.voters_outgoing:
-            await leader.raft.leave_joint(timeout=_TIMEOUT)
+            await leader.raft.admin.leave_joint(timeout=_TIMEOUT)
             return False
         for machine in context.all_machines():
             if machine.disk_lost:
@@ -548,7 +549,7 @@ async def change_address_while_down(context: RunContext, random: Random) -> None
     node.crash()
     try:
         new_leader = await context.cluster.join(leader)
-        await new_leader.raft.transfer_leader(new_leader.id, timeout=_TIMEOUT)
+        await new_leader.raft.admin.transfer_leader(new_leader.id, timeout=_TIMEOUT)
         removed = min({leader.id, *(other.id for other in others)} - {node.id})
         await remove_by(context, new_leader, removed)
         destroy_machine(context, removed)

@@ -11,8 +11,9 @@ import pytest
 
 from examples.kvstore.log_store import SqliteStore
 from examples.rocksdb_store import RocksStore
-from raftify import Config, KeyValueStorage, Raft, StableStorage
+from raftify import Config, KeyValueStorage, Raft
 from raftify.errors import QuotaExceeded
+from raftify.storage import StableStorage
 from raftify.storage.key_value.interface import Backend
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
@@ -32,7 +33,7 @@ async def test_compaction_restart_and_joining(tmp_path: Path) -> None:
         first_node = await cluster.grow_to(2)
         for number in range(30):
             await first_node.raft.propose(b"entry %d" % number)
-        await first_node.raft.make_snapshot()
+        await first_node.raft.admin.make_snapshot()
         assert first_node.raft.metrics().compacted_index > 20
         late = await cluster.join(first_node)
         await late.applied(first_node.raft.metrics().applied)
@@ -88,7 +89,7 @@ async def test_a_snapshot_ends_an_exceeded_quota(tmp_path: Path, backend: Backen
                         await raft.propose(ENTRY)
                         written += len(ENTRY)
                 assert written > 4 << 20
-                await raft.make_snapshot()
+                await raft.admin.make_snapshot()
 
 
 @pytest.mark.parametrize("backend", [SqliteStore, RocksStore])

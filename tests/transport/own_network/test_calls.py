@@ -57,7 +57,7 @@ async def test_no_request_exceeds_the_default_limit_of_servers() -> None:
     async with cluster_of(2, snapshot_keep_entries=0) as cluster, cluster.client() as client:
         cluster.proxy = measure
         await client.propose(entry)
-        await cluster.nodes[1].make_snapshot()
+        await cluster.nodes[1].admin.make_snapshot()
         joined = await cluster.add()
         await joined.ready()
         assert joined.state_machine().restored
@@ -158,7 +158,7 @@ async def test_a_network_that_hangs_is_cancelled_at_the_deadline_and_at_the_clos
         with pytest.raises(DeadlineExceeded):
             await client.propose(b"late", timeout=0.2)
         assert (await hanging.get(), await cancelled.get()) == ("ProposeStream",) * 2
-        snapshot = asyncio.create_task(client.make_snapshot(timeout=600))
+        snapshot = asyncio.create_task(client.admin.make_snapshot(timeout=600))
         await hanging.get()
         await client.close()
         with pytest.raises(OutcomeUnknown):
@@ -239,5 +239,5 @@ async def test_mistakes_in_the_route_are_refused(tmp_path: Path) -> None:
             await cluster.nodes[1].handle("text")  # type: ignore[arg-type]
         cluster.proxy = on_another_loop
         with pytest.raises(PeerUnreachable) as raised:
-            await client.inspect()
+            await client.admin.inspect()
         assert isinstance(raised.value.__cause__, ConfigError)

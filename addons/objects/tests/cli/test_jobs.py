@@ -14,9 +14,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from addons.objects.tests.support.states import stored_job
-from raftify import Config, Raft, TlsConfig, create_client, export_metrics
+from raftify import Config, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.errors import PermissionDenied, RaftifyError
+from raftify.monitoring import export_metrics
 from raftify.transport.connection.authority import Authority
 from raftify_objects import Cron, EffectFailure, Node, State, command, context, effect
 from raftify_objects.cli.describe.tables import query_pages
@@ -252,7 +253,7 @@ async def test_only_an_administrator_sees_the_arguments_and_errors_of_jobs(
                     with pytest.raises(PermissionDenied):
                         await ClientCalls(client).request(forbidden)
                 page = await client.query(request)
-                status = repr((await client.inspect(), await client.get_cluster_view()))
+                status = repr((await client.admin.inspect(), await client.get_cluster_view()))
             assert b"mail-0" in page
             assert stored.effect_call not in page
             assert b"ConnectionError" not in page + status.encode()

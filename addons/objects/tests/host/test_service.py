@@ -226,7 +226,7 @@ async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster
     await settle(cancelled)
     assert sorted(future.cancelled() for future in service.held[3:]) == [False, True]
     await node.stop()
-    with pytest.raises(NodeStopped):
+    with pytest.raises(OutcomeUnknown):
         await stopped
 
 
@@ -288,7 +288,7 @@ async def test_a_request_can_be_a_task_or_a_coroutine(
 async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
     leadership, text = calls_of((await cluster.leader()).raft).leadership(1), cast("Any", "text")
     for data, use_reserve in ((text, False), (b"", text)):
-        with pytest.raises(ConfigError):
+        with pytest.raises(TypeError):
             await leadership.append(data, use_reserve=use_reserve)
 
 
@@ -311,7 +311,7 @@ async def test_the_program_sees_a_transfer_and_its_end(cluster: SimulatedCluster
     raft, other = (await cluster.leader()).raft, await follower(cluster)
     leadership = calls_of(raft).leadership(raft.metrics().term)
     cluster.network.isolate(other.name)
-    transfer = asyncio.create_task(raft.transfer_leader(other.raft.get_id()))
+    transfer = asyncio.create_task(raft.admin.transfer_leader(other.raft.get_id()))
     await raft.wait().until(lambda _: leadership.is_transferring)
     await leadership.wait_until_not_transferring()
     assert await leadership.append(b"a") == b"1"
