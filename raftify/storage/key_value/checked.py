@@ -23,7 +23,7 @@ from raftify.storage.key_value.interface import Backend, Item, KeyValueStore
 
 
 def check_backend(backend: object) -> None:
-    """Raise TypeError or ConfigError unless `backend` can be called with a directory to get a store."""
+    """Raise TypeError or ConfigError unless `backend` makes a store from a directory."""
     if not callable(backend):
         raise TypeError(
             f"backend must be a subclass of KeyValueStore, not an instance of "
