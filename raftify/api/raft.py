@@ -543,10 +543,10 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             TypeError: `request` is not bytes.
             ConfigError: this node has no `network`, or runs on another event loop.
         """
-        if not isinstance(self._transport, NetworkTransport):
-            raise ConfigError("this node uses gRPC: pass `network` to Raft.open or Raft.bootstrap")
         if not isinstance(request, bytes | bytearray | memoryview):
             raise TypeError(f"handle takes the body as bytes, not {type(request).__name__}")
+        if not isinstance(self._transport, NetworkTransport):
+            raise ConfigError("this node uses gRPC: pass `network` to Raft.open or Raft.bootstrap")
         return await self._transport.handle(bytes(request))
 
     # -- join -------------------------------------------------------------------------------

@@ -26,7 +26,7 @@ PACKAGES: Final = (
 )
 WITHOUT_ROWS: Final = {
     "raftify.core": "called only by a driver; tested in tests/core/test_invalid_input.py",
-    "raftify.transport": "called by the node; programs connect with `create_client`",
+    "raftify.transport": "private; programs connect with `create_client`",
     "raftify.config.protection": "tested in tests/config/test_secret.py",
     "raftify.cli.main": "tested in tests/cli",
     "raftify.blocking": "passes its arguments to the asyncio API",
@@ -62,7 +62,6 @@ REASONS: Final = {
     "Raft.open": "tested in test_open.py",
     "Raft": "created by its method `bootstrap`",
     "RaftServiceClient": "another name of `create_client`",
-    "Connect": "a type",
     **dict.fromkeys(["serve_http", "export_metrics"], "tested in test_bad_calls.py"),
     "Session*": "created by `session`; tested in test_bad_calls.py",
     **dict.fromkeys(["LeaderTask", "Wait", "Watch", "NodeAdmin", "ClientAdmin"], "a return value"),

@@ -27,7 +27,8 @@ from raftify.wire.report import RunningState
 async def test_wait_for_leader_returns_a_leader_that_is_lost_immediately() -> None:
     """The result was read when the waiting task ran again, and could be 0."""
     state = NodeState(StoreIdentity("c", 1, "own"), "n1:1", Membership())
-    raft = Raft._of(cast("RaftNode", SimpleNamespace(state=state, config=Config())))
+    node = SimpleNamespace(state=state, config=Config(), context=SimpleNamespace(transport=None))
+    raft = Raft._of(cast("RaftNode", node))
     waiting = asyncio.create_task(raft.wait_for_leader(timeout=5))
     await asyncio.sleep(0)
     state.leader_id = 3

@@ -14,7 +14,7 @@ from tests.api.bad_calls import public_calls
 #: The parameters that only one class has, with the reason.
 ONLY_ON_NODE = {
     "propose": {"term", "wait_for_apply"},  # they refer to the local node
-    "request_id": {"peer_addr", "secret", "insecure", "config"},  # see `create_client`
+    "request_id": {"peer_addr", "secret", "insecure", "network", "config"},  # as for a client
     "inspect": {"decoder"},  # a client receives no log entries
 }
 ONLY_ON_CLIENT = {

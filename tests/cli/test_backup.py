@@ -73,7 +73,7 @@ def backup(responses: Any, *arguments: object, address: str = "a:1") -> int:
                 return
 
     node = AsyncMock(backup=send)
-    with patch("raftify.cli.backup.GrpcRemoteNode", return_value=node):
+    with patch("raftify.cli.options.connect", return_value=node):
         return main(["backup", address, *map(str, arguments)])
 
 

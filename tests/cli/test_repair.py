@@ -58,7 +58,7 @@ def run(
             return loop.run_until_complete(coroutine)
 
     def run(command: str, nodes: Nodes, **logs: LogSummary) -> tuple[int, str]:
-        def connect(address: str, *_: object) -> AsyncMock:
+        def connect(address: str, *_: object, **__: object) -> AsyncMock:
             def inspect(**_: object) -> NodeReport:
                 if address not in nodes:
                     raise PeerUnreachable("refused")
@@ -434,7 +434,7 @@ def test_a_bug_report_has_no_user_data(run: Run) -> None:
         silent = AsyncMock(side_effect=PeerUnreachable("silent"))
         return AsyncMock(read_stacks=read_stacks if address in nodes else silent)
 
-    with patch("raftify.cli.bug_report.GrpcRemoteNode", remote):
+    with patch("raftify.cli.options.connect", remote):
         code, output = run("bug-report a:1 file", nodes)
         Path("link").symlink_to("target")
         assert (run("bug-report a:1 link", nodes)[0], Path("target").exists()) == (2, False)

@@ -63,8 +63,8 @@ class Coroutines(SqliteStore):
 
 
 MISTAKES: dict[str, tuple[Any, type[Exception]]] = {
-    "an instance": (Unopened(), ConfigError),
-    "a name": ("sqlite", ConfigError),
+    "an instance": (Unopened(), TypeError),
+    "a name": ("sqlite", TypeError),
     "missing methods": (WithoutMethods, ConfigError),
     "no argument for the directory": (Unopened, ConfigError),
     "a second argument": (changed(__init__=lambda self, directory, url: None), ConfigError),

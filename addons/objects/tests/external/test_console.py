@@ -20,7 +20,7 @@ pytestmark = pytest.mark.real
 
 
 async def test_the_page_shows_the_jobs_and_the_releases(monkeypatch: pytest.MonkeyPatch) -> None:
-    def connect(address: str, _config: Config) -> AsyncMock:
+    def connect(address: str, _config: Config, **_: object) -> AsyncMock:
         node = AsyncMock()
         node.inspect.return_value = report(int(address[-1]), counts=COUNTS)
         return node

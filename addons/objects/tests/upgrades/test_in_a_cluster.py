@@ -178,7 +178,7 @@ async def test_the_console_does_not_show_the_key_in_a_refusal(
     (node,) = await members.roles()
     assert node.facade is not None
     remote = AsyncMock(**{"inspect.return_value": node.facade.admin.inspect()})
-    monkeypatch.setattr("raftify.monitoring.poller.connect", lambda *_: remote)
+    monkeypatch.setattr("raftify.monitoring.poller.connect", lambda *_, **__: remote)
     async with ClusterPoller([node.address], members.cluster.config, timeout=1) as poller:
         assert "private" in str(await poller.status())
         message = await _message_of(poller)
