@@ -194,6 +194,8 @@ OTHER_ARGUMENTS: Final[Mapping[tuple[str, str], Mapping[str, Any]]] = {
     # Some values are valid addresses without a node. The default timeout would be 10 s.
     ("request_id", ""): {"timeout": 1.0},
     ("create_client", ""): {"addr": "127.0.0.1:9"},
+    ("LogReader.open", "backend"): {"path": "missing"},
+    ("open", "backend"): {"path": "missing"},
 }
 #: In seconds. A rejection takes much less time.
 DEADLINE: Final = 20.0
