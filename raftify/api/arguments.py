@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
-from random import Random
+from random import SystemRandom
 from typing import Any, get_args
 
 from raftify.cluster.discovery import ClusterSettings
@@ -149,7 +149,7 @@ def create_transport(
             raise ConfigError(
                 "with `network`, the node opens no port: remove listen_address and peer_address"
             )
-        return NetworkTransport(network, config, logger, Random())
+        return NetworkTransport(network, config, logger, SystemRandom())
     listen = address if listen_address is None else Address.parse(listen_address)
     peer = None if peer_address is None else reachable_address("peer_address", peer_address)
     # `address` needs protection even if the node listens on loopback: a proxy then forwards the

@@ -30,7 +30,7 @@ from collections.abc import (
     Sequence,
 )
 from functools import partial
-from random import Random
+from random import Random, SystemRandom
 from typing import Any, Literal, Self, TypeVar, cast, overload
 
 from raftify.client.admin import Admin
@@ -198,10 +198,9 @@ class RaftServiceClient(MembershipChanges):
 
     def _connect_with(self, network: Network | None, config: Config) -> tuple[Connect, Random]:
         """Return the function that opens connections, and the random source of the client."""
-        source = Random()
         if network is None:
-            return connect_over_grpc, source
-        return partial(NetworkRemote, SignedNetwork(network, config, source)), source
+            return connect_over_grpc, Random()
+        return partial(NetworkRemote, SignedNetwork(network, config, SystemRandom())), Random()
 
     def __await__(self) -> Generator[object, None, Self]:
         return self.__aenter__().__await__()

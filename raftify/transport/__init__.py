@@ -14,7 +14,7 @@ This package is private. The function `connect` gives a client or a tool a conne
 
 from __future__ import annotations
 
-from random import Random
+from random import SystemRandom
 from typing import TYPE_CHECKING
 
 from raftify.config import Config
@@ -44,5 +44,5 @@ def connect(
 
     if network is None:
         return remote_node.GrpcRemoteNode(address, config, cluster_id=cluster_id, to_id=to_id)
-    signed = call.SignedNetwork(network, config, Random())
+    signed = call.SignedNetwork(network, config, SystemRandom())
     return remote.NetworkRemote(signed, address, config, cluster_id=cluster_id, to_id=to_id)

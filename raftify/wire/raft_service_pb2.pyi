@@ -11,7 +11,7 @@ class Empty(_message.Message):
     def __init__(self) -> None: ...
 
 class NetworkRequest(_message.Message):
-    __slots__ = ("call_id", "step", "method", "metadata", "timeout_ms", "data", "is_continued")
+    __slots__ = ("call_id", "step", "method", "metadata", "timeout_ms", "data", "is_continued", "nonce")
     class Field(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -26,6 +26,7 @@ class NetworkRequest(_message.Message):
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     IS_CONTINUED_FIELD_NUMBER: _ClassVar[int]
+    NONCE_FIELD_NUMBER: _ClassVar[int]
     call_id: bytes
     step: int
     method: str
@@ -33,19 +34,22 @@ class NetworkRequest(_message.Message):
     timeout_ms: int
     data: bytes
     is_continued: bool
-    def __init__(self, call_id: _Optional[bytes] = ..., step: _Optional[int] = ..., method: _Optional[str] = ..., metadata: _Optional[_Iterable[_Union[NetworkRequest.Field, _Mapping]]] = ..., timeout_ms: _Optional[int] = ..., data: _Optional[bytes] = ..., is_continued: bool = ...) -> None: ...
+    nonce: bytes
+    def __init__(self, call_id: _Optional[bytes] = ..., step: _Optional[int] = ..., method: _Optional[str] = ..., metadata: _Optional[_Iterable[_Union[NetworkRequest.Field, _Mapping]]] = ..., timeout_ms: _Optional[int] = ..., data: _Optional[bytes] = ..., is_continued: bool = ..., nonce: _Optional[bytes] = ...) -> None: ...
 
 class NetworkResponse(_message.Message):
-    __slots__ = ("messages", "is_last", "error", "last_request_id")
+    __slots__ = ("messages", "is_last", "error", "last_request_id", "nonce")
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
     IS_LAST_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     LAST_REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    NONCE_FIELD_NUMBER: _ClassVar[int]
     messages: _containers.RepeatedScalarFieldContainer[bytes]
     is_last: bool
     error: Error
     last_request_id: int
-    def __init__(self, messages: _Optional[_Iterable[bytes]] = ..., is_last: bool = ..., error: _Optional[_Union[Error, _Mapping]] = ..., last_request_id: _Optional[int] = ...) -> None: ...
+    nonce: bytes
+    def __init__(self, messages: _Optional[_Iterable[bytes]] = ..., is_last: bool = ..., error: _Optional[_Union[Error, _Mapping]] = ..., last_request_id: _Optional[int] = ..., nonce: _Optional[bytes] = ...) -> None: ...
 
 class RawMessage(_message.Message):
     __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends", "reserve_bytes", "applied", "disputes_state", "is_stopping")

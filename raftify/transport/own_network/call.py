@@ -11,7 +11,7 @@ Invariants:
   keep any order, and a call needs only one connection.
 - No step is sent twice. After an error, the call is over.
 - A mutation gets an error that means "no effect" only from a signed response, or if the network
-  raises PeerUnreachable.
+  raises PeerUnreachable. The signature does not prove which holder of the secret has responded.
 """
 
 from __future__ import annotations
@@ -45,14 +45,16 @@ Network: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 #: The most bytes of a message in one step. With the other fields, a request stays below 1 MiB,
 #: which is the default limit of nginx and of aiohttp.
 STEP_BYTES: Final = 512 << 10
-_CALL_ID_BYTES: Final = 16
+#: The size of the id of a call, and of its nonce.
+RANDOM_BYTES: Final = 16
 
 
 class SignedNetwork:
     """The program's function, with the keys of a node or a client.
 
     Args:
-        source: the random source for the ids of calls.
+        source: the random source for the ids and the nonces of calls. Outside a simulation, it
+            is a `SystemRandom`, because a fork would copy the state of a `Random`.
 
     Raises:
         TypeError: `network` is no coroutine function.
@@ -91,7 +93,7 @@ class NetworkCall:
         self._address = address
         self._is_mutation = is_mutation
         fields = [pb.NetworkRequest.Field(key=key, value=str(value)) for key, value in metadata]
-        call_id = network.source.randbytes(_CALL_ID_BYTES)
+        call_id = network.source.randbytes(RANDOM_BYTES)
         #: The next step, without its data.
         self._request = pb.NetworkRequest(call_id=call_id, method=method, metadata=fields)
         #: The time limit of the step that waits for its response.
@@ -99,7 +101,7 @@ class NetworkCall:
         self._is_interrupted = False
 
     async def send(self, message: bytes | None, timeout: float) -> list[bytes]:
-        """Like `exchange`, but return only the node's messages, and raise its error."""
+        """Send `message` with `exchange`. Return the node's messages, or raise its error."""
         response = await self.exchange(message, timeout)
         if response.HasField("error"):
             raise codec.error_from_wire(response.error)
@@ -149,9 +151,11 @@ class NetworkCall:
         if content is None:
             raise self._lost(f"the response is not the result of `raft.handle`: {data[:100]!r}")
         try:
-            return codec.parse(pb.NetworkResponse, content)
+            response = codec.parse(pb.NetworkResponse, content)
         except MalformedMessage as error:
             raise self._lost(str(error)) from error
+        self._request.nonce = response.nonce
+        return response
 
     async def _use_network(self, request: bytes, deadline: Deadline) -> bytes:
         """Call the program's function, and convert its exceptions."""

@@ -14,6 +14,8 @@ Invariants:
 - Each holder of the secret is an administrator. A member also proves its store id, as with gRPC.
 - The steps of a call are accepted once, and in order. Step 0 of a call that has ended begins a new
   call, because the node does not remember it.
+- Each later step must have the nonce of the node's response. So a recording cannot repeat Raft
+  messages. These could come from an earlier cluster with the same UID, and fake a quorum.
 - A call ends if its caller sends no step for some seconds, or if the wait for a response is
   cancelled.
 """
@@ -24,6 +26,7 @@ import asyncio
 import logging
 from collections.abc import Mapping
 from dataclasses import replace
+from random import Random
 from typing import Final, NoReturn, cast
 
 from raftify.concurrency.tasks import settle
@@ -48,7 +51,7 @@ from raftify.transport.incoming.propose_server import ProposeSession
 from raftify.transport.incoming.server import RaftServicer
 from raftify.transport.interface import PeerApi
 from raftify.transport.outgoing.peer_stream import PeerSender
-from raftify.transport.own_network.call import STEP_BYTES
+from raftify.transport.own_network.call import RANDOM_BYTES, STEP_BYTES
 from raftify.transport.protocol.handshake import LAST_REQUEST_KEY, Metadata
 from raftify.transport.protocol.rpcs import BACKUP, RPCS
 from raftify.wire import codec
@@ -60,7 +63,10 @@ _IDLE_SECONDS: Final = 15.0
 
 
 class NetworkServer:
-    """Serves the calls of a running node. The arguments are those of `RaftServicer`."""
+    """Serves the calls of a running node.
+
+    `source` makes the nonces. The other arguments are those of `RaftServicer`.
+    """
 
     def __init__(
         self,
@@ -68,7 +74,9 @@ class NetworkServer:
         config: Config,
         logger: logging.Logger,
         streams: Mapping[int, PeerSender],
+        source: Random,
     ) -> None:
+        self._source = source
         self._logger = logger
         self._max_bytes = max_reassembled_bytes(config)
         # The servicer must not look for certificates. The signature has replaced them.
@@ -84,7 +92,7 @@ class NetworkServer:
         call, task = self._calls.get(request.call_id, (None, None))
         if call is None or task is None or not call.expects(request):
             # If the network has repeated this step, the first copy may have had an effect.
-            return failure(OutcomeUnknown("the node has restarted, or has ended this call"))
+            return failure(OutcomeUnknown("the node has no call that expects this request"))
         try:
             return await call.take(request)
         except asyncio.CancelledError:
@@ -98,7 +106,7 @@ class NetworkServer:
 
     def _begin(self, request: pb.NetworkRequest) -> None:
         call_id = request.call_id
-        call = _ServedCall(request, self._max_bytes)
+        call = _ServedCall(request, self._source.randbytes(RANDOM_BYTES), self._max_bytes)
         task = asyncio.create_task(self._serve(call), name="raftify-network-call")
         self._calls[call_id] = (call, task)
 
@@ -145,16 +153,17 @@ class _ServedCall:
         max_bytes: the limit for a message that arrives in several steps.
     """
 
-    def __init__(self, first: pb.NetworkRequest, max_bytes: int) -> None:
+    def __init__(self, first: pb.NetworkRequest, nonce: bytes, max_bytes: int) -> None:
         self.method = first.method
         self._id = first.call_id
+        self._nonce = nonce
         self._metadata = tuple((field.key, field.value) for field in first.metadata)
         self._max_bytes = max_bytes
         self._loop = asyncio.get_running_loop()
         self._next_step = 0
         self._deadline = 0.0
         self._has_read = False
-        #: Has the current step until the handler takes it.
+        #: The current step waits here until the handler takes it.
         self._unread: asyncio.Queue[pb.NetworkRequest] = asyncio.Queue()
         #: The next response, and the future for it. The future is None between two steps.
         self._response = pb.NetworkResponse()
@@ -164,7 +173,8 @@ class _ServedCall:
     # -- for the server ---------------------------------------------------------------------
 
     def expects(self, request: pb.NetworkRequest) -> bool:
-        return self._waiter is None and request.step == self._next_step
+        is_fresh = request.step == 0 or request.nonce == self._nonce
+        return is_fresh and self._waiter is None and request.step == self._next_step
 
     def take(self, request: pb.NetworkRequest) -> asyncio.Future[pb.NetworkResponse]:
         """Pass a step to the handler, and return the future of its response."""
@@ -183,13 +193,14 @@ class _ServedCall:
 
     def _respond(self) -> None:
         if self._waiter is not None and not self._waiter.done():
+            self._response.nonce = self._nonce
             self._waiter.set_result(self._response)
         self._waiter = None
         self._response = pb.NetworkResponse()
         self._response_bytes = 0
 
     async def _take_step(self) -> pb.NetworkRequest:
-        """Return the next step. If the handler has had the current one, respond to it first."""
+        """Return the next step. If the handler has read the current step, respond to it first."""
         if self._unread.empty():
             self._respond()
         try:
@@ -226,7 +237,7 @@ class _ServedCall:
         self._response_bytes += len(message)
 
     async def abort(self, _code: object, details: str, metadata: Metadata) -> NoReturn:
-        """Raise the error in the result of `call_status`. Without one, the handler had a bug."""
+        """Raise the typed error in `metadata`. Only a bug in the handler aborts without one."""
         encoded = dict(metadata).get(ERROR_KEY)
         raise codec.decode_error(encoded) if isinstance(encoded, bytes) else OutcomeUnknown(details)
 

@@ -57,7 +57,7 @@ class SignedRequest(NamedTuple):
 
 
 class Signer:
-    """Has the keys that follow from the secrets in `config`.
+    """Signs and verifies requests with keys that it derives from the secrets in `config`.
 
     Raises:
         ConfigError: `config` has certificates, or has neither a secret nor `insecure`.
@@ -92,7 +92,7 @@ def _secrets_of(config: Config) -> list[bytes]:
     if not config.insecure:
         # Loopback is no exception, because raftify does not know where the server listens.
         raise ConfigError(
-            "an own network needs a secret, because anyone who reaches the route of `raft.handle` "
+            "an own network needs a secret, because each caller of the route of `raft.handle` "
             "could otherwise administer the cluster. Run `raftify-cli secret` once, and set "
             "RAFTIFY_SECRET for each node and client. If your server authenticates each request, "
             "pass insecure=True"

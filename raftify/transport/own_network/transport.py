@@ -54,7 +54,7 @@ _CHUNK_BYTES: Final = STEP_BYTES - 64
 
 
 class NetworkTransport(SendingTransport):
-    """Sends with `network`, and receives with `handle`. Raises like `SignedNetwork`."""
+    """Sends with `network`, and receives with `handle`. `SignedNetwork` checks the arguments."""
 
     def __init__(
         self, network: Network, config: Config, logger: logging.Logger, source: Random
@@ -70,7 +70,9 @@ class NetworkTransport(SendingTransport):
 
     async def start(self, service: PeerApi) -> None:
         self._loop = asyncio.get_running_loop()
-        self._server = NetworkServer(service, self._config, self._logger, self._streams)
+        self._server = NetworkServer(
+            service, self._config, self._logger, self._streams, self._network.source
+        )
         self._start_sending(service)
 
     def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:

@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from raftify import Config, Raft
+from raftify.concurrency.tasks import settle
 from raftify.config.secret import generate_secret
 from raftify.core.types import Message, MessageType
 from raftify.errors import (
@@ -169,3 +170,26 @@ async def test_a_request_in_many_steps_has_a_limit() -> None:
         network = SignedNetwork(cluster.network("client"), Config(secret=SECRET), Random())
         with pytest.raises(MalformedMessage):
             await NetworkCall(network, "n1:1", "Query", ()).send(bytes(10 << 20), 20)
+
+
+async def test_a_node_refuses_the_recorded_raft_messages_of_an_earlier_call() -> None:
+    """They could be from an earlier cluster with the same UID, and would then fake a quorum."""
+    recorded: list[bytes] = []
+
+    async def record(address: str, request: bytes, send: Network) -> bytes:
+        if address == "n2:1":
+            recorded.append(request)
+        return await send(address, request)
+
+    async with cluster_of(1) as cluster:
+        cluster.proxy = record
+        follower = await cluster.add()
+        await follower.propose(b"entry")
+        await cluster.nodes[1].quit(handover=False)
+        server = follower._node.context._transport._server
+        await settle(*(task for _, task in server._calls.values()))
+        call_id = [s.call_id for s in map(step_of, recorded) if s.method == "Messages"][-1]
+        first, second, *_ = (each for each in recorded if step_of(each).call_id == call_id)
+        responses = [await follower.handle(first), await follower.handle(second)]
+    results = [pb.NetworkResponse.FromString(each[SIGNATURE_BYTES:]) for each in responses]
+    assert [result.HasField("error") for result in results] == [False, True]
