@@ -100,17 +100,22 @@ class NetworkCall:
         self._limit: asyncio.Timeout | None = None
         self._is_interrupted = False
 
-    async def send(self, message: bytes | None, timeout: float) -> list[bytes]:
+    async def send(
+        self, message: bytes | None, timeout: float, *, per_step: bool = False
+    ) -> list[bytes]:
         """Send `message` with `exchange`. Return the node's messages, or raise its error."""
-        response = await self.exchange(message, timeout)
+        response = await self.exchange(message, timeout, per_step=per_step)
         if response.HasField("error"):
             raise codec.error_from_wire(response.error)
         return list(response.messages)
 
-    async def exchange(self, message: bytes | None, timeout: float) -> pb.NetworkResponse:
+    async def exchange(
+        self, message: bytes | None, timeout: float, *, per_step: bool = False
+    ) -> pb.NetworkResponse:
         """Send an encoded request of the method, or None at the end of a stream of requests.
 
-        Returns when the node waits for the next message, or has ended the call.
+        Returns when the node waits for the next message, or has ended the call. With `per_step`,
+        `timeout` begins again with each step, so a large message can pass a slow link.
 
         Raises:
             PeerUnreachable: the message was not sent, or the call changes nothing.
@@ -126,7 +131,7 @@ class NetworkCall:
             end = start + STEP_BYTES
             self._request.data = message[start:end]
             self._request.is_continued = end < len(message)
-            response = await self._step(deadline)
+            response = await self._step(Deadline(timeout) if per_step else deadline)
             if end >= len(message) or response.is_last:
                 return response
             start = end

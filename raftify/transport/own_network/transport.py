@@ -154,7 +154,10 @@ class _MessageSender(PeerSender):
                 return
             batch = queue.take(min(self._batch_bytes(), STEP_BYTES))
             start = self._take_start_time(batch)
-            await call.send(pack_batch(batch), timeout)
+            packed = pack_batch(batch)
+            # A full step gets as much time as a chunk of a snapshot.
+            transfer_seconds = PROGRESS_TIMEOUT * min(len(packed) / STEP_BYTES, 1)
+            await call.send(packed, max(timeout, transfer_seconds), per_step=True)
             if start is not None:
                 self._latencies.send.observe_since(start)
 
@@ -178,7 +181,7 @@ class _ChunkSender(SnapshotSender):
     async def _upload(self, peer_id: int, message: Message, file: SharedFile | None) -> int:
         metadata = peer_metadata(self._service.handshake(peer_id))
         call = NetworkCall(self._network, self.addresses[peer_id], INSTALL_SNAPSHOT, metadata)
-        await call.send(first_chunk(message).SerializeToString(), PROGRESS_TIMEOUT)
+        await call.send(first_chunk(message).SerializeToString(), PROGRESS_TIMEOUT, per_step=True)
         size = 0
         while file is not None and (chunk := await file.next_chunk(_CHUNK_BYTES)):
             await call.send(chunk.SerializeToString(), PROGRESS_TIMEOUT)

@@ -20,6 +20,7 @@ from raftify.errors import (
 )
 from raftify.testing import MemoryNetwork
 from raftify.transport import connect
+from raftify.transport.outgoing.snapshot_sender import PROGRESS_TIMEOUT
 from raftify.transport.own_network.call import Network
 from raftify.wire.records import BackupChunk
 from tests.transport.own_network.cluster import SECRET, Echo, cluster_of, step_of
@@ -241,3 +242,21 @@ async def test_mistakes_in_the_route_are_refused(tmp_path: Path) -> None:
         with pytest.raises(PeerUnreachable) as raised:
             await client.admin.inspect()
         assert isinstance(raised.value.__cause__, ConfigError)
+
+
+async def test_each_step_of_a_large_append_gets_the_full_time_for_a_slow_link() -> None:
+    timeouts = []
+
+    async def measure(address: str, request: bytes, send: Network) -> bytes:
+        step = step_of(request)
+        if address == "n2:1" and step.is_continued:
+            timeouts.append(step.timeout_ms / 1000)
+            # The next step must not lose the time that this one takes.
+            await asyncio.sleep(1)
+        return await send(address, request)
+
+    async with cluster_of(2) as cluster:
+        cluster.proxy = measure
+        await cluster.nodes[1].propose(b"x" * (MIB + 1))
+    assert len(timeouts) >= 2
+    assert min(timeouts) > PROGRESS_TIMEOUT - 1
