@@ -321,8 +321,8 @@ class RaftServiceClient(MembershipChanges):
         """Return the response of the leader's state machine to a query, without a log entry.
 
         The read is linearizable: it sees all writes that were acknowledged before the call.
-        Concurrent reads share their messages and their read index. With `spread_reads`,
-        another member can respond. Cancelling the call does not interrupt the query.
+        Concurrent reads share their read index, and over gRPC their messages. With
+        `spread_reads`, another member can respond. Cancelling does not interrupt the query.
 
         Args:
             stale: let one member answer from its local state, which may be old. It is the first

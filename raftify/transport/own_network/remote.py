@@ -1,9 +1,9 @@
 """NetworkRemote: a node at an address of an own network, with the methods of `NodeApi`.
 
 Each read and each rare request is one call. Proposals travel in batches, and only one batch of a
-connection is in flight. So they keep their order, and they cannot take all connections of the
-program's HTTP client, which the heartbeats need, too. The proposals of a batch get their results
-together, unless these are large.
+connection is in flight, so they keep their order. The proposals of a batch get their results
+together, unless these are large. The number of concurrent queries has a limit, too. So the load of
+clients cannot take all connections of the program's HTTP client, which the heartbeats also need.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from raftify.callers import Caller
 from raftify.concurrency.tasks import Deadline
 from raftify.config import Config
 from raftify.errors import (
+    DeadlineExceeded,
     MalformedMessage,
     NodeStopped,
     OutcomeUnknown,
@@ -30,10 +31,13 @@ from raftify.transport.outgoing.call_streams import ProposalQueue, request_field
 from raftify.transport.outgoing.remote_node import RpcClient
 from raftify.transport.own_network.call import NetworkCall, SignedNetwork
 from raftify.transport.protocol.handshake import caller_metadata
-from raftify.transport.protocol.rpcs import BACKUP, A, Q, Rpc
+from raftify.transport.protocol.rpcs import BACKUP, QUERY, A, Q, Rpc
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.records import BackupChunk
+
+#: The most queries in flight to one node. httpx and aiohttp open up to 100 connections.
+MAX_QUERIES: Final = 32
 
 
 class NetworkRemote(RpcClient):
@@ -58,7 +62,7 @@ class NetworkRemote(RpcClient):
         self._metadata = caller_metadata(cluster_id, to_id)
         self._on_closed = on_closed
         self._is_closed = False
-        #: The event loop of `_calls` and `_proposals`; None before the first call.
+        #: The event loop of `_calls`, `_queries` and `_proposals`; None before the first call.
         self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
@@ -87,6 +91,7 @@ class NetworkRemote(RpcClient):
             self._loop = loop
             # A dict, because a simulation needs the same order in each run.
             self._calls: dict[NetworkCall, None] = {}
+            self._queries = asyncio.Semaphore(MAX_QUERIES)
             new_call = partial(self._new_call, ProposeSession.NAME, is_mutation=True)
             self._proposals = _Batches(self._address, self._config, new_call)
 
@@ -117,6 +122,23 @@ class NetworkRemote(RpcClient):
         return self._proposals.propose(data, timeout, request_fields(caller))
 
     async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
+        if rpc.name != QUERY.name:
+            return await self._send_now(rpc, request, timeout)
+        self._enter_loop()
+        deadline, queries = Deadline(timeout), self._queries
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                await queries.acquire()
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"{MAX_QUERIES} earlier queries to {self._address} were still running"
+            ) from None
+        try:
+            return await self._send_now(rpc, request, deadline.remaining())
+        finally:
+            queries.release()
+
+    async def _send_now(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
         message: Any = request
         with self._new_call(rpc.name, is_mutation=rpc.is_mutation) as call:
             responses = await call.send(message.SerializeToString(), timeout)
@@ -154,10 +176,26 @@ class _Batches(ProposalQueue):
             return
         try:
             with self._new_call() as call:
+                self._interrupt_without_callers(call)
                 await self._send_batch(call, batch)
         except RaftifyError as error:
             self._fail_sent(error)
             raise PeerUnreachable(f"an earlier proposal to {self._address} failed") from error
+
+    def _interrupt_without_callers(self, call: NetworkCall) -> None:
+        """End `call` when its last caller has given up, because it blocks the later batches.
+
+        For example, a firewall has dropped the request, and its deadline is far away.
+        """
+        waiting = {future for _, _, future, _ in self._sent.values()}
+
+        def forget(future: asyncio.Future[bytes]) -> None:
+            waiting.remove(future)
+            if self._sent and not waiting:  # a cancelled proposal stays in `_sent`
+                call.interrupt()
+
+        for future in waiting:
+            future.add_done_callback(forget)
 
     async def _send_batch(self, call: NetworkCall, batch: pb.ProposeBatch) -> None:
         """Resolve the futures of `batch`. Raise the error for the proposals without a result."""

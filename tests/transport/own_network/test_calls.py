@@ -22,6 +22,7 @@ from raftify.testing import MemoryNetwork
 from raftify.transport import connect
 from raftify.transport.outgoing.snapshot_sender import PROGRESS_TIMEOUT
 from raftify.transport.own_network.call import Network
+from raftify.transport.own_network.remote import MAX_QUERIES
 from raftify.wire.records import BackupChunk
 from tests.transport.own_network.cluster import SECRET, Echo, cluster_of, step_of
 
@@ -260,3 +261,41 @@ async def test_each_step_of_a_large_append_gets_the_full_time_for_a_slow_link() 
         await cluster.nodes[1].propose(b"x" * (MIB + 1))
     assert len(timeouts) >= 2
     assert min(timeouts) > PROGRESS_TIMEOUT - 1
+
+
+async def test_queries_leave_connections_for_the_heartbeats() -> None:
+    running, most = 0, 0
+
+    async def count(address: str, request: bytes, send: Network) -> bytes:
+        nonlocal running, most
+        is_query = step_of(request).method == "Query"
+        running += is_query
+        most = max(most, running)
+        try:
+            return await send(address, request)
+        finally:
+            running -= is_query
+
+    async with cluster_of(1) as cluster, cluster.client() as client:
+        await client.propose(b"entry")
+        cluster.proxy = count
+        results = await asyncio.gather(*(client.query(b"entry") for _ in range(200)))
+    assert results == [b"1"] * 200
+    assert most == MAX_QUERIES
+
+
+async def test_a_lost_request_blocks_no_write_after_its_caller_has_given_up() -> None:
+    lost = asyncio.Event()
+
+    async def lose_one(address: str, request: bytes, send: Network) -> bytes:
+        if is_proposal(request) and not lost.is_set():
+            lost.set()
+            await asyncio.Event().wait()
+        return await send(address, request)
+
+    async with cluster_of(2) as cluster:
+        cluster.proxy = lose_one
+        first = asyncio.create_task(cluster.nodes[2].propose(b"first", timeout=600))
+        await lost.wait()
+        first.cancel()
+        assert await cluster.nodes[2].propose(b"second") == b"second:1"
