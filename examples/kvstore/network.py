@@ -20,8 +20,10 @@ class HttpNetwork:
         self._session = session
 
     async def __call__(self, address: str, request: bytes) -> bytes:
+        url = f"http://{address}/raft"
         try:
-            async with self._session.post(f"http://{address}/raft", data=request) as response:
+            # After a redirect, a refused connection would not prove that nothing was sent.
+            async with self._session.post(url, data=request, allow_redirects=False) as response:
                 return await response.read()
         except aiohttp.ClientConnectorError as error:
             # Nothing was sent, so raftify can send a write to another node.

@@ -6,7 +6,7 @@ import socket
 import ssl
 import urllib.request
 from typing import Final
-from urllib.error import URLError
+from urllib.error import HTTPError, URLError
 
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import ConfigError, PeerUnreachable
@@ -14,6 +14,13 @@ from raftify.errors import ConfigError, PeerUnreachable
 _PLACEHOLDER: Final = "{address}"
 #: These errors can occur only before the first byte of a request.
 _NOT_CONNECTED: Final = (ConnectionRefusedError, socket.gaierror, ssl.SSLCertVerificationError)
+
+
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
+    """After a redirect, a refused connection would not prove that the request had no effect."""
+
+    def redirect_request(self, *_arguments: object, **_keywords: object) -> None:
+        return None
 
 
 class UrlNetwork:
@@ -32,6 +39,7 @@ class UrlNetwork:
             )
         self._url = url
         self._timeout = timeout
+        self._opener = urllib.request.build_opener(_NoRedirects)
 
     async def __call__(self, address: str, request: bytes) -> bytes:
         # In a shared pool, a frozen node would occupy all threads, and delay the exit.
@@ -45,8 +53,11 @@ class UrlNetwork:
         headers = {"Content-Type": "application/octet-stream"}
         request = urllib.request.Request(url, body, headers)  # noqa: S310 - the scheme is checked
         try:
-            with urllib.request.urlopen(request, timeout=self._timeout) as response:  # noqa: S310
+            with self._opener.open(request, timeout=self._timeout) as response:
                 content: bytes = response.read()
+        except HTTPError as error:
+            error.close()
+            raise OSError(f"{url} responded with the status {error.code}: check --url") from None
         except URLError as error:
             if isinstance(error.reason, _NOT_CONNECTED):
                 raise PeerUnreachable(str(error.reason)) from error

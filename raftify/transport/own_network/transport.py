@@ -69,6 +69,11 @@ class NetworkTransport(SendingTransport):
         return "insecure" if self._config.tls is None else "signed"
 
     async def start(self, service: PeerApi) -> None:
+        if self._config.tls is None:
+            self._logger.warning(
+                "insecure: without a secret, each caller of the route of `raft.handle` can read, "
+                "write and administer the cluster. See docs/operations/security.md"
+            )
         self._loop = asyncio.get_running_loop()
         self._server = NetworkServer(
             service, self._config, self._logger, self._streams, self._network.source

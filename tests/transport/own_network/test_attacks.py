@@ -193,3 +193,12 @@ async def test_a_node_refuses_the_recorded_raft_messages_of_an_earlier_call() ->
         responses = [await follower.handle(first), await follower.handle(second)]
     results = [pb.NetworkResponse.FromString(each[SIGNATURE_BYTES:]) for each in responses]
     assert [result.HasField("error") for result in results] == [False, True]
+
+
+async def test_a_node_without_a_secret_warns(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    network = MemoryNetwork().network("n1:1")
+    options = {"address": "n1:1", "cluster": "n1:1", "data_dir": tmp_path}
+    async with Raft.open(Echo(), network=network, insecure=True, **options):
+        assert "insecure: without a secret" in caplog.text
