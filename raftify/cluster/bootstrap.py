@@ -546,7 +546,9 @@ class ClusterBootstrap:
             self._wait_level = logging.WARNING if needs_operator else logging.INFO
         if reason and now >= self._log_at:
             self._log_at = now + _LOG_INTERVAL
-            self._logger.log(self._wait_level, "%s waits for %s", state.label, reason)
+            # These texts change often, so they are no part of `reason`.
+            details = "".join(f"; {text}" for text in self.discovery.failures.values())
+            self._logger.log(self._wait_level, "%s waits for %s%s", state.label, reason, details)
             self._wait_level = logging.WARNING
 
     # -- actions ----------------------------------------------------------------------------

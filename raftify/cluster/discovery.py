@@ -166,6 +166,8 @@ class Discovery:
         #: By address: why it has rejected the last question, for example because its cluster has
         #: another name, or why its DNS query has failed.
         self.rejections: dict[str, str] = {}
+        #: By listed address: why the last question has not reached it.
+        self.failures: dict[str, str] = {}
         #: By address: when a node of another cluster has last called this node.
         self._callers: dict[str, float] = {}
         #: The store ids of new nodes, by fingerprint.
@@ -353,6 +355,7 @@ class Discovery:
             self._start(_DNS, self._resolve())
         wanted = self._addresses_to_ask()
         self._asked &= wanted
+        self.failures = {each: text for each, text in self.failures.items() if each in wanted}
         for address in sorted({*wanted, *self._connections} - self._asking.keys()):
             old = self._connections.get(address)
             if old is not None and (address not in wanted or now >= old.close_at):
@@ -424,9 +427,12 @@ class Discovery:
             self._received.pop(address, None)
             # Use a new connection next time: a certificate may have been replaced by then.
             self._connections[address].close_at = now
-        except RaftifyError:
-            pass  # The node is unreachable. Its last answer remains until it expires.
+        except RaftifyError as error:
+            # The node is unreachable. Its last answer remains until it expires.
+            if self.is_listed(address):
+                self.failures[address] = str(error)
         else:
+            self.failures.pop(address, None)
             self.rejections.pop(address, None)
             self._received[address] = _Received(answer, now)
         self._asked.add(address)

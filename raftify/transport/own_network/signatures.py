@@ -93,9 +93,9 @@ def _secrets_of(config: Config) -> list[bytes]:
         # Loopback is no exception, because raftify does not know where the server listens.
         raise ConfigError(
             "an own network needs a secret, because each caller of the route of `raft.handle` "
-            "could otherwise administer the cluster. Run `raftify-cli secret` once, and set "
-            "RAFTIFY_SECRET for each node and client. If your server authenticates each request, "
-            "pass insecure=True"
+            "could otherwise administer the cluster. Set RAFTIFY_SECRET for each node and "
+            "client; `raftify-cli secret` makes one for a new cluster. If your server "
+            "authenticates each request, pass insecure=True or --insecure"
         )
     return [b""]  # this signature still detects damaged bytes, and responses of other routes
 

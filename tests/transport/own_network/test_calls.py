@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from logging.handlers import QueueHandler
 from pathlib import Path
 from typing import Any
 
@@ -299,3 +301,18 @@ async def test_a_lost_request_blocks_no_write_after_its_caller_has_given_up() ->
         await lost.wait()
         first.cancel()
         assert await cluster.nodes[2].propose(b"second") == b"second:1"
+
+
+async def test_a_new_node_logs_why_its_questions_fail(tmp_path: Path) -> None:
+    records = asyncio.Queue[logging.LogRecord]()
+    logger = logging.Logger("wrong route")
+    logger.addHandler(QueueHandler(records))
+
+    async def not_found(_address: str, _request: bytes) -> bytes:
+        return b"404: Not Found"
+
+    options = {"address": "a:1", "cluster": "a:1,b:1", "data_dir": tmp_path, "logger": logger}
+    async with Raft.open(Echo(), network=not_found, secret=SECRET, **options):
+        while "waits for an answer" not in (text := (await records.get()).getMessage()):
+            pass
+    assert "404: Not Found" in text
