@@ -4,7 +4,7 @@
 store in the directory `log.store`. A new store is created under a temporary name, and is renamed
 when it is complete. So an empty store in `log.store` always means that data was lost.
 
-A new store is tried out before it gets the log. The usual mistakes in its class then fail the first
+A new store is tested before it gets the log. The usual mistakes in its class then fail the first
 start of the node, and not its first vote.
 """
 
