@@ -47,7 +47,9 @@ async def run(arguments: argparse.Namespace) -> None:
     with listen("--http-addr", arguments.http_addr) as listener:
         async with aiohttp.ClientSession() as session:
             raft = create_node(arguments, HttpNetwork(session))
-            app = KvApi(raft, arguments.http_addr).create_app()
+            app = KvApi(
+                raft, arguments.http_addr, finds_cluster=bool(arguments.cluster)
+            ).create_app()
             # The server starts first and stops last, because the node needs it to hear the others.
             async with serving(app, listener), raft:
                 if arguments.cluster:

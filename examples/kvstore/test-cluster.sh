@@ -14,6 +14,7 @@ has_foo() { [ "$(call POST "$1" '/linearizable-read?timeout=30' '"foo"')" = "\"$
 
 step "Start three nodes, which create a cluster"
 start_all
+await "node 1 knowing a leader" has_leader_other_than 1 0
 show GET 1 /metrics
 show GET 1 /list-nodes
 

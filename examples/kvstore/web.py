@@ -25,9 +25,9 @@ from raftify.errors import NoLeader, OutcomeUnknown, RaftifyError
 class KvApi:
     """The HTTP API of one node, which listens on `address`."""
 
-    def __init__(self, raft: Raft[KvStore], address: str) -> None:
+    def __init__(self, raft: Raft[KvStore], address: str, *, finds_cluster: bool = False) -> None:
         self._raft = raft
-        self._cluster = ClusterApi(raft, address, address)
+        self._cluster = ClusterApi(raft, address, address, finds_cluster=finds_cluster)
         # It repeats an entry if the leader fails, and the state machine receives the entry once.
         self._session = raft.session()
 

@@ -22,9 +22,15 @@ from raftify.errors import ConfChangeRejected, NoLeader, RaftifyError
 
 
 class ClusterApi:
-    """The routes of one node. `raft_addr` and `http_addr` are the addresses of this node."""
+    """The routes of one node. `raft_addr` and `http_addr` are the addresses of this node.
 
-    def __init__(self, raft: Raft, raft_addr: str, http_addr: str) -> None:
+    With `finds_cluster`, the node knows the other addresses, and needs no /init or /add-learner.
+    """
+
+    def __init__(
+        self, raft: Raft, raft_addr: str, http_addr: str, *, finds_cluster: bool = False
+    ) -> None:
+        self._finds_cluster = finds_cluster
         self._raft = raft
         self._raft_addr = raft_addr
         self._http_addr = http_addr
@@ -84,7 +90,7 @@ class ClusterApi:
 
         The status is 503, so that a client tries another node.
         """
-        if not self._raft.get_peers() and not self._raft.get_leader_id():
+        if not (self._finds_cluster or self._raft.get_peers() or self._raft.get_leader_id()):
             raise NoLeader(
                 "this node has no cluster yet: create one with /init on the first node, or add "
                 "this node with /add-learner on a member"
