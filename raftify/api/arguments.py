@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from inspect import isasyncgenfunction, iscoroutinefunction, isgeneratorfunction, unwrap
-from random import SystemRandom
+from random import Random, SystemRandom
 from typing import Any, get_args
 
 from raftify.cluster.discovery import ClusterSettings

@@ -186,7 +186,7 @@ async def test_a_node_refuses_the_recorded_raft_messages_of_an_earlier_call() ->
         follower = await cluster.add()
         await follower.propose(b"entry")
         await cluster.nodes[1].quit(handover=False)
-        server = follower._node.context._transport._server
+        server = follower._node.context.transport._server
         await settle(*(task for _, task in server._calls.values()))
         call_id = [s.call_id for s in map(step_of, recorded) if s.method == "Messages"][-1]
         first, second, *_ = (each for each in recorded if step_of(each).call_id == call_id)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from logging.handlers import QueueHandler
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +25,7 @@ from raftify.transport.outgoing.snapshot_sender import PROGRESS_TIMEOUT
 from raftify.transport.own_network.call import Network
 from raftify.transport.own_network.remote import MAX_QUERIES
 from raftify.wire.records import BackupChunk
+from tests.support.simulation import until
 from tests.transport.own_network.cluster import SECRET, Echo, cluster_of, step_of
 
 pytestmark = pytest.mark.real
@@ -303,16 +303,15 @@ async def test_a_lost_request_blocks_no_write_after_its_caller_has_given_up() ->
         assert await cluster.nodes[2].propose(b"second") == b"second:1"
 
 
-async def test_a_new_node_logs_why_its_questions_fail(tmp_path: Path) -> None:
-    records = asyncio.Queue[logging.LogRecord]()
-    logger = logging.Logger("wrong route")
-    logger.addHandler(QueueHandler(records))
+async def test_a_new_node_logs_why_its_questions_fail(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "raftify")
 
     async def not_found(_address: str, _request: bytes) -> bytes:
         return b"404: Not Found"
 
-    options = {"address": "a:1", "cluster": "a:1,b:1", "data_dir": tmp_path, "logger": logger}
+    options = {"address": "a:1", "cluster": "a:1,b:1", "data_dir": tmp_path}
     async with Raft.open(Echo(), network=not_found, secret=SECRET, **options):
-        while "waits for an answer" not in (text := (await records.get()).getMessage()):
-            pass
-    assert "404: Not Found" in text
+        await until(lambda: "waits for an answer" in caplog.text, 20)
+    assert "404: Not Found" in caplog.text
