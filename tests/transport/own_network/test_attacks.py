@@ -6,6 +6,7 @@ import asyncio
 import logging
 from pathlib import Path
 from random import Random
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -186,8 +187,8 @@ async def test_a_node_refuses_the_recorded_raft_messages_of_an_earlier_call() ->
         follower = await cluster.add()
         await follower.propose(b"entry")
         await cluster.nodes[1].quit(handover=False)
-        server = follower._node.context.transport._server
-        await settle(*(task for _, task in server._calls.values()))
+        receiver: Any = follower._node.context.transport
+        await settle(*(task for _, task in receiver._server._calls.values()))
         call_id = [s.call_id for s in map(step_of, recorded) if s.method == "Messages"][-1]
         first, second, *_ = (each for each in recorded if step_of(each).call_id == call_id)
         responses = [await follower.handle(first), await follower.handle(second)]
@@ -199,6 +200,6 @@ async def test_a_node_without_a_secret_warns(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     network = MemoryNetwork().network("n1:1")
-    options = {"address": "n1:1", "cluster": "n1:1", "data_dir": tmp_path}
+    options: dict[str, Any] = {"address": "n1:1", "cluster": "n1:1", "data_dir": tmp_path}
     async with Raft.open(Echo(), network=network, insecure=True, **options):
         assert "insecure: without a secret" in caplog.text

@@ -311,7 +311,7 @@ async def test_a_new_node_logs_why_its_questions_fail(
     async def not_found(_address: str, _request: bytes) -> bytes:
         return b"404: Not Found"
 
-    options = {"address": "a:1", "cluster": "a:1,b:1", "data_dir": tmp_path}
+    options: dict[str, Any] = {"address": "a:1", "cluster": "a:1,b:1", "data_dir": tmp_path}
     async with Raft.open(Echo(), network=not_found, secret=SECRET, **options):
         await until(lambda: "waits for an answer" in caplog.text, 20)
     assert "404: Not Found" in caplog.text
