@@ -109,7 +109,8 @@ class Pages:
             return link
         if source in self._modules and path.suffix == ".py":
             target = self._reference.add(_module_name(path))
-            self._modules[source].append(target)
+            if target not in self._modules[source]:
+                self._modules[source].append(target)
         else:
             target = self._target(path)
             if path not in self._sources:
