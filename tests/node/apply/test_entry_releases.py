@@ -498,10 +498,13 @@ async def test_a_refusal_and_a_pause_over_grpc(tmp_path: Path) -> None:
         session = one.raft.session()
         await install_on_three()
         await wait_for_report(one.raft._node.state.entry_schemas)
+        # The member must not apply the entry before its rollback. The snapshot of its stop would
+        # contain the effect, and it would have no reason to pause.
+        await cluster.stop(cluster.nodes[3])
         await session.propose(DELETE, timeout=30)
 
         # After the rollback, the member pauses, and no longer prevents the new entries.
-        paused = await install_on_three()
+        paused = cluster.restart(three)
         await wait_for_report(b"")
         await session.propose(DELETE, timeout=30)
         assert paused.raft._node.state.pause
