@@ -154,10 +154,11 @@ class ServiceCalls:
         second after the start wait for the service.
 
         Raises:
-            ConfigError: `service` is not a `Service`, or this node has a service already.
+            TypeError: `service` is not a `Service`.
+            ConfigError: this node has a service already.
         """
         if not isinstance(service, Service):
-            raise ConfigError(f"service must be a Service, not {short_repr(service)}")
+            raise TypeError(f"service must be a Service, not {short_repr(service)}")
         self._host.serve(service)
 
     async def request(
@@ -207,7 +208,7 @@ class ServiceCalls:
 
     async def _request_for(self, caller: Caller, data: bytes, timeout: float) -> bytes:
         if not isinstance(caller, Caller):
-            raise ConfigError(f"caller must be a Caller, not {short_repr(caller)}")
+            raise TypeError(f"caller must be a Caller, not {short_repr(caller)}")
         return await self._node.leader.forward(
             lambda leader, remaining: leader.request(data, timeout=remaining, caller=caller),
             timeout=timeout,
