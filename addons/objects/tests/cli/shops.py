@@ -69,7 +69,7 @@ class AddMails(Migration, version=2, drops=("prices",)):
 
     @each("users")
     def add(self, key: int, user: User) -> None:
-        self.mails[user.mail] = key
+        self.mails.setdefault(user.mail, key)
 
 
 @StoredAs("Shop")

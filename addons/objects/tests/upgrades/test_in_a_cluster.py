@@ -135,7 +135,7 @@ async def test_an_upgrade_ends_although_the_leader_changes_again_and_again(
     ("last", "kind", "text"),
     [
         ("x", V3, r"NumberedItems.convert has failed at the key 'x': it raised ValueError"),
-        ("007", V3, rf"got {COUNT + 1} records, but added only {COUNT}"),
+        ("007", V3, "it overwrites NumberedItems.prices"),
         ("999", Squashed, "has no migration to version 2"),
         ("999", Hanging, "the migration Endless.finish has exceeded its time limit of 5 s"),
     ],

@@ -180,7 +180,7 @@ def test_a_moved_column_loses_no_value() -> None:
         def move(self, key: int, order: Order) -> None:
             self.totals[order.user] = order.total
 
-    check_refused(Split, "added only 3", orders=Table[int, BareOrder], totals=Numbers)
+    check_refused(Split, "it overwrites", orders=Table[int, BareOrder], totals=Numbers)
 
 
 def test_a_lookup_in_a_table_that_is_converted_later_is_refused() -> None:

@@ -35,20 +35,59 @@ def converted(convert: Callable[[Any, int, int], None], hint: Any = int, **optio
     return site
 
 
-def test_two_keys_that_become_one_need_shrinks() -> None:
+@pytest.mark.parametrize("shrinks", [False, True])
+def test_two_keys_that_become_one_are_refused(shrinks: bool) -> None:
     def convert(self: Any, key: int, value: int) -> None:
         self.rows[min(key, 18)] = value
-        self.others[key] = value  # it must not hide the loss
+
+    with pytest.raises(UpgradeRefused, match=r"key 19: it overwrites M\.rows\[18\] .*rows\.get"):
+        converted(convert, shrinks=shrinks)
+
+
+def test_a_merge_reads_its_key_and_needs_shrinks() -> None:
+    def convert(self: Any, key: int, value: int) -> None:
+        self.rows[min(key, 18)] = self.rows.get(min(key, 18), 0) + value
+        self.others[key] = value  # it must not hide the smaller number
 
     with pytest.raises(UpgradeRefused, match="key 19: it got 20 records, but added only 19"):
-        converted(convert)
+        converted(convert, reads_converted=True)
     del convert._raftify_each  # type: ignore[attr-defined]
-    assert converted(convert, shrinks=True).read(lambda shop: len(shop.rows)) == 19
+    site = converted(convert, shrinks=True, reads_converted=True)
+    assert site.read(lambda shop: (len(shop.rows), shop.rows[18])) == (19, 37)
+
+
+def test_the_read_of_an_earlier_call_allows_no_assignment() -> None:
+    def convert(self: Any, key: int, value: int) -> None:
+        self.rows[key] = value
+        if key == 0:
+            self.others.setdefault(0, value)
+        else:
+            self.others[0] = value
+
+    with pytest.raises(UpgradeRefused, match=r"key 1: it overwrites M\.others\[0\]"):
+        converted(convert)
+
+
+def test_a_table_of_old_ids_does_not_hide_two_equal_keys() -> None:
+    class ByEmail(Migration, version=2, drops=("users",)):
+        accounts: Table[str, int]
+        old_ids: Table[int, str]
+
+        @each("users")
+        def move(self, key: int, user: tuple[str, int]) -> None:
+            self.accounts[user[0].lower()] = user[1]
+            self.old_ids[key] = user[0].lower()
+
+    site = Site(release(users=Table[int, tuple[str, int]]))
+    site.edit(lambda shop: shop.users.update({1: ("Ann@x", 100), 2: ("ann@x", 5), 3: ("bob@x", 7)}))
+    with pytest.raises(UpgradeRefused, match=r"key 2: it overwrites ByEmail\.accounts\['ann@x'\]"):
+        site.install(release(ByEmail, accounts=Table[str, int], old_ids=Table[int, str]))
 
 
 def test_a_lost_record_of_an_earlier_step_is_named() -> None:
     def convert(self: Any, key: int, value: int) -> None:
-        self.rows[0 if key in (3, 18) else key] = value
+        if key not in (3, 18):
+            self.rows[key] = value
 
     with pytest.raises(UpgradeRefused, match=r"key 3: .* only 18.*Correct that record.*shrinks"):
         converted(convert)
@@ -126,7 +165,7 @@ def test_the_old_records_of_a_target_do_not_hide_a_loss() -> None:
 
     site = Site(release(rows=Table[int, int], others=Table[int, int]))
     site.edit(lambda shop: (shop.rows.update({1: 1, 2: 2}), shop.others.update({2: 0, 3: 3})))
-    with pytest.raises(UpgradeRefused, match="key 2: it got 2 records, but added only 1"):
+    with pytest.raises(UpgradeRefused, match=r"key 2: it overwrites Merge\.rows\[2\]"):
         site.install(release(Merge, rows=Table[int, int]))
 
 
@@ -146,7 +185,7 @@ def test_a_split_into_new_tables_does_not_hide_a_loss() -> None:
     target = release(Split, even=table, odd=table, large=table)
     site = Site(release(rows=table))
     site.edit(lambda shop: shop.rows.update(enumerate([*range(9), 8])))
-    with pytest.raises(UpgradeRefused, match="key 9: it got 10 records, but added only 9"):
+    with pytest.raises(UpgradeRefused, match=r"key 9: it overwrites Split\.even\[8\]"):
         site.install(target)
     site = Site(release(rows=table))
     site.edit(lambda shop: shop.rows.update(enumerate(range(10))))
