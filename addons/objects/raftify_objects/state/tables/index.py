@@ -119,9 +119,18 @@ class Index(Generic[IndexKey, K, V]):
     def __getitem__(self, key: IndexKey | None, /) -> Matches[IndexKey, K, V]:
         """Select the records with this key. None matches None, like `IS NULL` in SQL.
 
-        In a unique index, a key with None matches no record. So a missing token finds no user.
+        In a unique index, the key None matches no record. So a missing token finds no user. A tuple
+        with None is refused there, because `=` and `IS` of SQL would give different answers.
         """
         if self._entries.index.is_unique and has_none(key):
+            if key is not None:
+                raise mistake(
+                    f"{self._keys.place}: the key {short_repr(key)} contains None, which a unique "
+                    "index allows any number of times. To find such records, write "
+                    f"`.with_prefix{short_repr(key)}`. To keep them unique, store a value such as "
+                    "0 instead of None. If None must find nothing, test for it before the lookup",
+                    TypeError,
+                )
             return Matches(self, b"", b"", None)
         low = self._pack(key)
         return Matches(self, low, after_prefix(low), None)
@@ -158,11 +167,15 @@ class Index(Generic[IndexKey, K, V]):
     def with_prefix(self: Index[_Text | None, K, V], prefix: _Text, /) -> Matches[_Text, K, V]: ...
     @overload
     def with_prefix(
-        self: Index[tuple[_First, _Second], K, V], first: _First, /
+        self: Index[tuple[_First, _Second], K, V], first: _First, second: _Second = ..., /
     ) -> Matches[tuple[_First, _Second], K, V]: ...
     @overload
     def with_prefix(
-        self: Index[tuple[_First, _Second, _Third], K, V], first: _First, second: _Second = ..., /
+        self: Index[tuple[_First, _Second, _Third], K, V],
+        first: _First,
+        second: _Second = ...,
+        third: _Third = ...,
+        /,
     ) -> Matches[tuple[_First, _Second, _Third], K, V]: ...
     def with_prefix(self, /, *parts: object) -> Matches[Any, K, V]:
         """Select the keys that begin with a text, or with the given parts of a tuple."""

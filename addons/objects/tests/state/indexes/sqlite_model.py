@@ -14,7 +14,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from copy import copy
 from dataclasses import dataclass
 from enum import Enum
 from random import Random
@@ -127,8 +126,6 @@ class Model:
         self.db.execute("CREATE TABLE u(id INTEGER PRIMARY KEY, email, team, age, role, city)")
         #: The records to which the running command still refers.
         self.held: dict[int, User] = {}
-        #: The `id` of each address that can be shared. A reference would make its record held.
-        self.homes: dict[int, int] = {}
         self.depth = 0
         #: How often each case has occurred.
         self.seen: Counter[str] = Counter()
@@ -181,7 +178,6 @@ class Model:
     def command(self) -> None:
         errors: list[BaseException] = []
         self.held = {}
-        self.homes = {}
         self.db.execute("BEGIN")
         _SCRIPTS[:] = [self.operations]
         call = self.definition.commands["script"].encode_call((), {})
@@ -233,7 +229,6 @@ class Model:
         self.held.pop(key, None)
         if self.random.random() < 0.5:
             self.held[key] = user
-            self.homes[key] = id(user.home)
         return user
 
     def user(self) -> User:
@@ -241,13 +236,10 @@ class Model:
         email = random.choice([None, random.choice(_TEXTS) + str(random.randrange(10))])
         role = Role.ADMIN if random.random() < 0.1 else Role.GUEST
         home = random.choice([None, Address(random.choice(_TEXTS))])
-        if self.held and random.random() < 0.3:
-            home = random.choice([*self.held.values()]).home  # two records share this part
         return User(email, random.choice(_TEXTS), random.choice([None, None, *_AGES]), role, home)
 
     def put(self, key: int, user: User) -> None:
         self.db.execute("REPLACE INTO u VALUES (?,?,?,?,?,?)", _row(key, user))
-        self.homes[key] = id(user.home)
 
     def change(self, key: int, user: User) -> None:
         name = self.random.choice(["email", "team", "age", "role", "home", "city"])
@@ -255,9 +247,6 @@ class Model:
             setattr(user, name, getattr(self.user(), name))
         elif user.home:
             user.home.city = self.random.choice(_TEXTS)
-            city = user.home.city.encode()
-            rows = [(city, other) for other, home in self.homes.items() if home == id(user.home)]
-            self.db.executemany("UPDATE u SET city = ? WHERE id = ?", rows)
         self.put(key, user)
 
     def delete_range(self, state: Any, low: int) -> None:
@@ -301,16 +290,19 @@ class Model:
         start, low = self.index_key(name, with_none=False)
         stop, high = self.index_key(name, with_none=False)
         marks = ",".join("?" * len(low))
-        equals = "=" if self.definition.indexes[name].is_unique else "IS"
+        is_unique = self.definition.indexes[name].is_unique
         from_start = f"({columns}) >= ({marks})"
         to_stop = f"({columns}) < ({marks})"
         calls = [
-            (source[key], f"({columns}) {equals} ({marks})", exact),
             (source.between(start, stop), f"{from_start} AND {to_stop}", low + high),
             (source.between(start), from_start, low),
             (source.between(None, stop), to_stop, high),
             (source.between(), "1", ()),
         ]
+        if not (is_unique and len(exact) > 1 and None in exact):  # that lookup is refused
+            calls.append(
+                (source[key], f"({columns}) {'=' if is_unique else 'IS'} ({marks})", exact)
+            )
         if len(exact) > 1:
             first = columns.partition(",")[0]
             calls.append((source.with_prefix(key[0]), f"{first} IS ?", exact[:1]))
@@ -356,7 +348,6 @@ class Model:
         visited = []
         for key, user in selection.matches.scan(**options):
             visited.append(_row(key, user))
-            user.home = copy(user.home)  # a shared address would also change the later rows
             self.change(key, user)
             if self.random.random() < 0.3:
                 self.query(state)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftify_objects import Index, State, Table, index
+from raftify_objects import CommandFailed, Index, State, Table, command, index
 
 
 @dataclass
@@ -67,3 +67,35 @@ def test_none_in_a_tuple_is_a_miss_in_a_table(books: Books) -> None:
         del books.follows[viewer, 1]
     with pytest.raises(TypeError):
         books.follows[viewer, 1] = True
+
+
+@dataclass
+class Folder:
+    parent: int | None
+    name: str
+
+
+class Files(State):
+    folders: Table[int, Folder]
+    by_path: Index[tuple[int | None, str], int, Folder] = index(
+        "folders", lambda folder: (folder.parent, folder.name), unique=True
+    )
+
+    @command
+    def create_if_missing(self, parent: int | None, name: str) -> None:
+        if (parent, name) not in self.by_path:
+            self.folders[len(self.folders)] = Folder(parent, name)
+
+    @command
+    def create_as_advised(self, parent: int | None, name: str) -> None:
+        if not self.by_path.with_prefix(parent, name):
+            self.folders[len(self.folders)] = Folder(parent, name)
+
+
+def test_a_unique_index_refuses_the_lookup_of_a_tuple_with_none() -> None:
+    files = Files()
+    with pytest.raises(CommandFailed, match=r"write `\.with_prefix\(None, 'docs'\)`"):
+        files.create_if_missing(None, "docs")
+    for name in ("docs2", "docs", "docs", "docs"):
+        files.create_as_advised(None, name)
+    assert [folder.name for folder in files.folders.values()] == ["docs2", "docs"]
