@@ -1,8 +1,9 @@
 """Records the functions that the jobs of a release can call, and checks them in a later release.
 
 A waiting job stores the name of its function and its arguments, so a later release must keep that
-function. Each command can be scheduled, so all commands are recorded. No declaration connects an
-effect to a class, so these are the imported effects in the package of the class.
+function. An effect exists only for jobs, so its change is a failure. No declaration connects an
+effect to a class, so these are the imported effects in the package of the class. Only running code
+shows whether a release schedules a command. So the change of a command is only reported as advice.
 
 The parameters are compared like the fields of a record: they can only become wider.
 """
@@ -38,10 +39,18 @@ def job_functions(definition: Definition) -> dict[str, FieldLayout]:
     return {label: _parameters(by_label[label]) for label in sorted(by_label)}
 
 
-def job_problems(definition: Definition, recorded: Mapping[str, FieldLayout]) -> Iterator[str]:
-    """Yield why `definition` cannot run all jobs of a release with these `job_functions`."""
+def job_problems(
+    definition: Definition, recorded: Mapping[str, FieldLayout], kind: str
+) -> Iterator[str]:
+    """Yield why `definition` cannot run all jobs of a release with these `job_functions`.
+
+    Args:
+        kind: "effect" or "command". The other functions are not compared.
+    """
     for label, parameters in recorded.items():
-        kind, _, name = label.partition(" ")
+        if not label.startswith(kind):
+            continue
+        name = label.removeprefix(f"{kind} ")
         if kind == "effect":
             method = EFFECTS[name]._method if name in EFFECTS else None
         else:

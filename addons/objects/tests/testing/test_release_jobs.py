@@ -76,6 +76,10 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "file"
 
 
+def advice(kind: type[State], file: Path) -> str:
+    return "\n".join(line for line in check_releases(kind, file) if line.startswith("advice: "))
+
+
 def with_jobs() -> Old:
     old = Old()
     old.place(17)
@@ -97,18 +101,17 @@ def test_only_the_effects_in_the_package_of_the_class_are_recorded(file: Path) -
         (Fewer, "`expire.order`"),
     ],
 )
-def test_the_check_fails_if_a_site_would_refuse(
+def test_a_changed_command_is_advice_because_a_site_can_have_its_job(
     file: Path, kind: type[State], problem: str
 ) -> None:
     with pytest.raises(UpgradeRefused, match="the waiting job"):
         upgraded(with_jobs(), kind)
-    with pytest.raises(CheckFailed, match=problem):
-        check_releases(kind, file)
+    assert problem in advice(kind, file)
 
 
 def test_wider_parameters_pass(file: Path) -> None:
     upgraded(with_jobs(), Wider)
-    check_releases(Wider, file)
+    assert not advice(Wider, file)
 
 
 def test_a_missing_effect_fails(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,17 +126,15 @@ def test_a_job_can_outlive_the_migration_of_its_release(file: Path) -> None:
         pass
 
     record_release(Wider, file, "2.0")
-    with pytest.raises(CheckFailed, match=r"from 1\.0, 2\.0: a waiting job"):
-        check_releases(Squashed, file)
+    assert "from 1.0, 2.0: a waiting job" in advice(Squashed, file)
 
 
 def test_a_function_can_go_after_its_entry_in_the_file(file: Path) -> None:
-    with pytest.raises(CheckFailed, match="`expire`"):
-        check_releases(Base, file)
+    assert "`expire`" in advice(Base, file)
     releases = json.loads(file.read_text())
     del releases["1.0"]["jobs"]["command expire"]
     file.write_text(json.dumps(releases))
-    check_releases(Base, file)
+    assert not advice(Base, file)
 
 
 def test_a_second_record_of_a_release_cannot_have_further_jobs(tmp_path: Path) -> None:
