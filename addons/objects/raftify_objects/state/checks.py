@@ -3,14 +3,13 @@
 Each record is decoded for one transaction, and only the changes of a command are encoded and
 stored. So the transaction fails in these cases:
 
-- **A read changes the state.** Its changes are not stored, so two callers of a query with
-  `self.next_id += 1` would get the same id. An assignment or a deletion fails at once. A change in
-  place is found by encoding the object again at the end. For the records of tables, only the test
-  tools do that, because it doubles the time of a scan. Each lookup of a read returns a new object,
-  so such a change reaches no other lookup.
-- **A command stores one mutable object as two records.** After `self.history[n] = self.orders[n]`,
-  the next command would get two orders, and change only one of them (`describe_shared`). Records
-  can share a part, as after `dataclasses.replace`. Each one stores the value of that part.
+- **A query changes the state.** A read stores nothing, so two callers of a query with
+  `self.next_id += 1` would get the same id. A command that calls this query would store the change.
+  An assignment or a deletion fails at once. A change in place is found afterwards (`ReadRecords`,
+  `QueryInCommand`).
+- **Two records of a command share a mutable object.** After `self.audit[n] = Audit(order)`, a
+  change of the order would reach the audit row, too, but only until the end of this command
+  (`describe_shared`).
 - **A command breaks a limit**, such as `Field(ge=0)`. The class promises the limit to each reader
   of the record (`describe_violation`).
 - **A command changes a class attribute**, such as a `ClassVar` list. Only the process that runs
@@ -80,6 +79,8 @@ class _Guard(threading.local):
 
 
 _GUARD: Final = _Guard()
+#: `ReadRecords` keeps at least this number of records before it looks for unused ones.
+_FEW_RECORDS: Final = 16
 
 
 class Record(NamedTuple):
@@ -98,21 +99,93 @@ class Record(NamedTuple):
     exists: bool = True
 
 
+class ReadRecords:
+    """Finds a record that a read has changed in place, by encoding it again.
+
+    A read can scan more records than fit into the memory. So a record is checked and forgotten as
+    soon as the user's code no longer refers to it. `refuse` gets the place of a changed record.
+    """
+
+    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
+        self._refuse = refuse
+        #: The value comes first, for `is_held`. Then the field, the key and the stored bytes.
+        self._records: list[tuple[Any, Field, bytes, bytes]] = []
+        self._limit = _FEW_RECORDS
+
+    def add(self, field: Field, key: bytes, value: object, data: bytes) -> None:
+        """Remember `value`, which was just decoded from `data`, unless all its parts are frozen."""
+        if not field.codec.parts.can_change(value):
+            return
+        if len(self._records) >= self._limit:
+            self._forget_unused()
+        self._records.append((value, field, key, data))
+
+    def check(self) -> None:
+        for record in self._records:
+            self._check(*record)
+
+    def _forget_unused(self) -> None:
+        held = []
+        for record in self._records:
+            if record[1].codec.parts.is_held(record):
+                held.append(record)
+            else:
+                self._check(*record)
+        self._records = held
+        self._limit = max(_FEW_RECORDS, 2 * len(held))
+
+    def _check(self, value: object, field: Field, key: bytes, data: bytes) -> None:
+        if field.codec.was_changed(value, data):
+            self._refuse(field.place(key))
+
+
+class QueryInCommand:
+    """Like `ReadRecords`, while a command calls a query with `arguments`.
+
+    It compares objects instead of bytes. The command can have changed a record before, and that
+    record need not match its hint yet.
+    """
+
+    def __init__(self, refuse: Callable[[str], NoReturn], arguments: object) -> None:
+        self._refuse = refuse
+        self._arguments = arguments
+        self._arguments_before = Content(arguments)
+        #: The field, the value and its first content, by the stored key.
+        self._records: dict[bytes, tuple[Field, object, Content]] = {}
+
+    def add(self, field: Field, key: bytes, value: object, _data: bytes) -> None:
+        if key not in self._records:
+            self._records[key] = (field, value, Content(value))
+
+    def check(self) -> None:
+        for key, (field, value, before) in self._records.items():
+            if not before.is_same(Content(value)):
+                self._refuse(field.place(key))
+        if not self._arguments_before.is_same(Content(self._arguments)):
+            self._refuse("an argument, which can be a record")
+
+
 def describe_shared(records: Iterable[Record]) -> str | None:
-    """Return the error text if two of `records` are the same mutable object, or None."""
-    seen: dict[int, Record] = {}
+    """Return the error text if two of `records` share a mutable object, or None.
+
+    Unchanged records count, too. So the error also comes in a test in which both lists are empty.
+    """
+    owners: dict[int, Record] = {}
     for record in records:
-        if record.field.codec.parts.is_mutable(record.value):
-            first = seen.setdefault(id(record.value), record)
+        for part in record.field.codec.parts.find(record.value):
+            first = owners.setdefault(id(part), record)
             if first is not record:
                 return (
-                    f"the same {type(record.value).__name__} is in {first.field.place(first.key)} "
-                    f"and in {record.field.place(record.key)}. The next command would get two "
-                    "objects, and a change of one would not reach the other. Store "
-                    "`copy.deepcopy(...)` in one place, or store the object once and refer to it "
-                    "by its key"
+                    f"the same {type(part).__name__} is in {_place_of(part, first)} and in "
+                    f"{_place_of(part, record)}, so a change of one record can reach the other. "
+                    "Store `copy.deepcopy(...)` or `.model_copy(deep=True)` in one place, or store "
+                    "the object once and refer to it by its key"
                 )
     return None
+
+
+def _place_of(part: object, record: Record) -> str:
+    return record.field.place(record.key) + record.field.codec.parts.path_to(part, record.value)
 
 
 def describe_violation(records: Iterable[Record]) -> str | None:

@@ -160,7 +160,7 @@ class State(metaclass=_StateType):
             if field is None or field.key is not None or transaction.has_ended:
                 _check_assignment(self, name, value)
                 object.__setattr__(self, name, value)
-            elif transaction.is_read:
+            elif transaction.refuses_changes:
                 transaction.refuse_change(field.codec.place)
             else:
                 self.__dict__[name] = value
@@ -276,8 +276,8 @@ def query(
     """Mark a method that only reads the state, so that a `Client` can pass it to `read`.
 
     It runs on any member, on a consistent snapshot. It fails with QueryFailed if it changes the
-    state. Each lookup in a table returns a new object, and only the test tools report its change.
-    To return a record without its password, for example, use `dataclasses.replace`.
+    state, also a record in place. A command that calls such a query fails, too. To return a record
+    without its password, for example, use `dataclasses.replace`.
 
     Args:
         raises: as for `command`. For other exceptions the caller gets QueryFailed.

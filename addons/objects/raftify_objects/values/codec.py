@@ -16,6 +16,7 @@ those bytes. A command that only reads an old record then does not write it.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 from msgspec import MsgspecError, Raw, msgpack
@@ -30,7 +31,7 @@ from raftify_objects.values.forms.basic import (
     pack,
 )
 from raftify_objects.values.forms.budget import FREE_BYTES, ArgumentBudget
-from raftify_objects.values.forms.classes import MISSING, FieldsForm, Purpose
+from raftify_objects.values.forms.classes import MISSING, FieldName, FieldsForm, Purpose
 from raftify_objects.values.forms.hints import FormBuilder
 from raftify_objects.values.parts import MutableParts
 
@@ -86,6 +87,10 @@ class Codec:
         self.limited_form: Form | None = None
         if builder.has_limits and purpose is Purpose.RECORD:
             self.limited_form = FormBuilder(purpose, checks_limits=True).form(hint, place)
+
+    def own_fields(self, fields: Iterable[FieldName]) -> list[FieldName]:
+        """Return those of `fields` whose class is in the hint."""
+        return [f for f in fields if any(FieldName.of(c, f.name) == f for c in self.owners)]
 
     def adopt_defaults(self, layouts: list[TypeLayout]) -> None:
         """Read a missing field with its default in `layouts`, which must describe the same hint."""

@@ -1,7 +1,8 @@
 """Finds the mutable objects in a value, such as an order, its list of lines, and each line.
 
 Code can change a record in place while it refers to one of these objects. So an index must compare
-such a record again (`state/tables/indexed_table.py`).
+such a record again (`state/tables/indexed_table.py`), and two records must not share such an object
+(`state/checks.py`).
 
 Lists, sets, deques, dicts, bytearrays and the instances of classes are mutable. Tuples, frozensets
 and instances of frozen classes are not, but their parts can be. The search uses the class of each
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -28,6 +29,8 @@ class _Kind(NamedTuple):
     is_mutable: bool
     #: Returns the parts of an instance that can be mutable. None if there are no such parts.
     parts: Callable[[Any], Iterable[object]] | None
+    #: The names of these parts, if they are fields.
+    names: tuple[str, ...] = ()
 
 
 def _keys_and_values(mapping: dict[object, object]) -> Iterable[object]:
@@ -81,12 +84,32 @@ class MutableParts:
         for kind, found in fields.items():
             names = tuple(found)
             parts = partial(_fields, names) if names else None
-            self._kinds[kind] = _Kind(not _is_frozen(kind), parts)
+            self._kinds[kind] = _Kind(not _is_frozen(kind), parts, names)
 
-    def is_mutable(self, value: object) -> bool:
-        """Return True if `value` itself is mutable. Its parts do not count."""
-        kind = self._kinds.get(type(value))
-        return kind is not None and kind.is_mutable
+    def find(self, value: object) -> Iterator[object]:
+        """Yield the mutable objects in `value`, the outermost first. It must match its hint."""
+        pending = [value]
+        for part in pending:  # the list grows in this loop
+            if (kind := self._kinds.get(type(part))) is not None:
+                if kind.is_mutable:
+                    yield part
+                if kind.parts is not None:
+                    pending += kind.parts(part)
+
+    def can_change(self, value: object) -> bool:
+        """Return True if `find` would yield an object. It is faster, because a scan calls it."""
+        if (kind := self._kinds.get(type(value))) is None:
+            return False
+        parts = () if kind.is_mutable or kind.parts is None else kind.parts(value)
+        return kind.is_mutable or any(map(self.can_change, parts))
+
+    def path_to(self, part: object, value: object) -> str:
+        """Return the fields of `value` that lead to `part`, such as ".before.lines"."""
+        for name in () if value is part else self._kinds[type(value)].names:
+            inner = getattr(value, name)
+            if name != EXTRA and any(each is part for each in self.find(inner)):
+                return f".{name}{self.path_to(part, inner)}"
+        return ""
 
     def is_held(self, holder: tuple[object, ...]) -> bool:
         """Return True if other code refers to `holder[0]`, a decoded value, or to a part of it.

@@ -42,6 +42,11 @@ class Kiosk(State):
             context().schedule(time, Kiosk.ring, time)
 
     @command
+    def ring_after(self, seconds: float) -> None:
+        delay = timedelta(seconds=seconds)
+        context().schedule(delay, Kiosk.ring, context().now + delay)
+
+    @command
     def ring(self, time: datetime) -> None:
         self.note("early" if context().now < time else "due")
 
@@ -89,16 +94,22 @@ async def test_a_timer_never_runs_before_its_time(members: Members) -> None:
     await members.call(leader, Kiosk.set_alarms, [1, 1.005, 1.05, 1.5, 2.4])
     await asyncio.sleep(3)
     assert await events(members) == ["due"] * 5
-    # The log now gets a time in the future. After the correction, only the leader's clock counts.
-    set_wall_clock(leader, 30)
-    await members.call(leader, Kiosk.note, "wrong clock")
-    set_wall_clock(leader, 0)
-    await members.call(leader, Kiosk.note_later, 1, "sooner")
-    await members.call(leader, Kiosk.note_later, 2, "later")
-    await asyncio.sleep(1.9)
-    assert "later" not in await events(members)
-    await asyncio.sleep(0.2)
-    assert "later" in await events(members)
+
+
+@replicated(Kiosk)
+async def test_a_delay_ends_after_its_time_also_if_the_new_leader_is_behind(
+    members: Members,
+) -> None:
+    leader, follower, _ = await members.roles()
+    set_wall_clock(follower, -5)
+    await members.call(leader, Kiosk.ring_after, 2)
+    await leader.raft.admin.transfer_leader(follower.id)
+    # For five seconds, `now` is after the new leader's clock.
+    await members.call(follower, Kiosk.ring_after, 1)
+    await asyncio.sleep(5)
+    assert await events(members) == []
+    await asyncio.sleep(3)
+    assert await events(members) == ["due"] * 2
 
 
 @pytest.mark.slow

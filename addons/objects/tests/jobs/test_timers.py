@@ -269,12 +269,12 @@ def test_a_claim_takes_few_large_jobs() -> None:
         leader.run(lambda: [later(0, Timers.invite, "x" * 200_000) for _ in range(11)])
 
 
-def test_a_delay_starts_from_the_wall_clock_after_a_wrong_clock() -> None:
+def test_a_delay_starts_from_now_after_a_wrong_clock() -> None:
     leader = Stepper(Timers, START + 30)
     leader.run(lambda: later(None, Timers.note, "at once"))
     leader.now = START
     leader.run(lambda: later(10, Timers.note, context().now.second))
-    leader.wait(9)
+    leader.wait(39)
     assert leader.notes == ["at once"]
     leader.now += 1  # without elapsed time
     leader.wait()

@@ -94,6 +94,11 @@ CASES: dict[str, list[Step]] = {
         step("account", "bob", gives=Raises(KeyError, "bob")),
         UNCHANGED,
     ],
+    "a query changes a record in place": [
+        ANN,
+        look("change_in_place", Raises(QueryFailed, "it changes Bank.accounts['ann']")),
+        UNCHANGED,
+    ],
     "undeclared exceptions": [
         do("divide_by_zero", Raises(CommandFailed, "raised ZeroDivisionError")),
         look("divide_by_zero", Raises(QueryFailed, "raised ZeroDivisionError")),
@@ -152,7 +157,7 @@ CASES: dict[str, list[Step]] = {
         ANN,
         do("share", Raises(CommandFailed, "copy.deepcopy")),
         UNCHANGED,
-        do("share_a_part"),
+        do("share_a_part", Raises(CommandFailed, "copy.deepcopy")),
         do("copy"),
     ],
     "limits in hints": [do("break_a_limit", Raises(CommandFailed, "Bank.stock"))],
@@ -290,13 +295,6 @@ def describe(outcome: object) -> object:
         text = re.sub(r"(time_limit=\.\.\.\)) \(at .*", r"\1", str(outcome))
         return type(outcome), text, vars(outcome)
     return repr(outcome)
-
-
-def test_a_node_drops_a_change_in_place_that_a_test_reports(nodes: dict[str, Place]) -> None:
-    steps = [ANN, look("change_in_place")]
-    for place in nodes.values():
-        assert place.outcomes(steps) == [5, None, UNCHANGED.expected]
-    assert isinstance(Plain().outcomes(steps)[1], QueryFailed)
 
 
 @pytest.mark.parametrize("case", CASES)

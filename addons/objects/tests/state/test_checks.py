@@ -1,4 +1,4 @@
-"""Code that would give another answer than on plain objects fails, and harmless code does not."""
+"""Code fails if it would silently give a wrong result, and its correct form does not."""
 
 from __future__ import annotations
 
@@ -89,6 +89,10 @@ class Shop(Scripted):
     count: int = 0
     notes: list[str] = []  # noqa: RUF012 - a default is copied
 
+    @query
+    def peek(self, code: str, order: Order | None = None) -> None:
+        exec(code, {"s": self, "order": order, "suppress": suppress})
+
 
 @pytest.fixture
 def store() -> Store:
@@ -106,6 +110,9 @@ def assert_refused(store: Store, code: str, place: str) -> None:
     for read in (store.read, store.query):
         with pytest.raises(QueryFailed, match=re.escape(f"it changes Shop.{place}, but")):
             read(lambda s: exec(code, {"s": s, "suppress": suppress}))
+    with pytest.raises(CommandFailed, match=re.escape(f"a query in it changes Shop.{place}, but")):
+        run(store, f"s.peek({code!r})")
+    assert store.outcome.changes is None
 
 
 @pytest.mark.parametrize(
@@ -141,16 +148,36 @@ def test_a_read_that_changes_the_state_fails(store: Store, code: str, place: str
         ("held = list(s.lines.values()); s.lines[3].count = 0", "lines[3]"),
     ],
 )
-def test_only_the_test_tools_report_a_record_that_a_read_changes_in_place(
-    store: Store, code: str, place: str
-) -> None:
-    def look(state: Shop) -> list[int]:
-        exec(code, {"s": state, "suppress": suppress})
-        return [line.count for line in (*state.orders[1].lines, *state.lines.values())]
-
-    assert store.read(look) == store.query(look) == [1, *range(200)]
-    store.definition = store.definition.for_tests()
+def test_a_read_that_changes_a_record_in_place_fails(store: Store, code: str, place: str) -> None:
     assert_refused(store, code, place)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "s.lines[1].count = 7; s.peek('s.lines[1].count = 1')",
+        "s.notes.append('a'); s.peek('s.notes.clear()')",
+        "s.orders[2] = Order([Line()]); s.peek('s.orders[2].lines.clear()')",
+        "s.peek('order.lines.clear()', s.orders[1])",
+        "with suppress(Exception): s.peek('s.lines[1].count = 7')",
+        "with suppress(KeyError): s.peek('s.lines[1].count = 7; raise KeyError')",
+    ],
+)
+def test_a_command_cannot_keep_or_hide_the_change_of_its_query(store: Store, code: str) -> None:
+    with pytest.raises(CommandFailed, match="a query in it changes"):
+        run(store, code)
+    assert store.outcome.changes is None
+
+
+def test_a_command_changes_records_before_and_after_its_query(store: Store) -> None:
+    run(
+        store, "s.lines[1].count = 7; s.peek('assert s.lines[1].count == 7'); s.lines[1].count += 1"
+    )
+    assert store.read(lambda s: s.lines[1].count) == 8
+
+
+def test_a_change_is_reported_instead_of_the_exception_that_follows_it(store: Store) -> None:
+    assert_refused(store, "s.lines[1].count -= 1; raise KeyError('sold out')", "lines[1]")
 
 
 def test_a_read_can_change_copies_and_fill_caches(store: Store) -> None:
@@ -160,14 +187,12 @@ def test_a_read_can_change_copies_and_fill_caches(store: Store) -> None:
         state.numbers.pop(2, None)
         return len(state.orders[1].first_lines) + len(sorted(state.notes))
 
-    store.definition = store.definition.for_tests()
     assert store.read(look) == store.query(look) == 1
 
 
 def test_a_record_with_the_bytes_of_another_release_is_not_changed(store: Store) -> None:
     key = next(key for key in store.records.data if key.startswith(b"orders\0"))
     store.records.update(Changes({key: msgpack.encode({"price": {"cents": 5}, "lines": []})}))
-    store.definition = store.definition.for_tests()
     assert store.read(lambda s: s.orders[1].price) == Money(5)
 
 
@@ -176,21 +201,24 @@ def test_a_read_gets_a_new_object_at_each_lookup_but_a_command_does_not(store: S
         first = state.lines[0]
         return [first is state.lines[0], first is next(iter(state.lines.values()))]
 
-    for definition in (store.definition, store.definition.for_tests()):
-        store.definition = definition
-        assert store.read(is_same) == store.query(is_same) == [False, False]
-        assert store.call(is_same) == [True, True]
+    assert store.read(is_same) == store.query(is_same) == [False, False]
+    assert store.call(is_same) == [True, True]
 
 
-def test_a_scan_in_a_read_neither_keeps_nor_encodes_records(store: Store) -> None:
+def test_a_scan_in_a_read_keeps_few_records(store: Store) -> None:
     run(store, "s.orders.update({n: Order([Line(n)]) for n in range(200)})")
 
-    def look(state: Shop) -> list[Order | None]:
+    def count_kept(state: Shop) -> int:
         references = [weakref.ref(order) for order in state.orders.values()]
-        return [reference() for reference in references]
+        return sum(reference() is not None for reference in references)
 
-    with patch.object(store.definition.fields["orders"].codec.form, "write") as write:
-        assert store.read(look) == [None] * 200
+    assert store.read(count_kept) < 20
+
+
+def test_a_scan_in_a_read_encodes_no_frozen_record(store: Store) -> None:
+    run(store, "s.prices.update({n: Money(n) for n in range(200)})")
+    with patch.object(store.definition.fields["prices"].codec.form, "write") as write:
+        assert store.read(lambda s: sum(price.cents for price in s.prices.values())) == 19_900
     write.assert_not_called()
 
 
@@ -238,7 +266,7 @@ def test_a_query_cannot_change_a_record_that_it_returns() -> None:
             read()
 
 
-async def test_the_test_tools_compare_all_records_of_a_read() -> None:
+async def test_an_instance_and_a_cluster_compare_all_records_of_a_read() -> None:
     stock = Stock()
     stock.fill()
     with pytest.raises(QueryFailed, match=r"Stock\.lines\[1\]"):
@@ -262,53 +290,32 @@ async def test_the_test_tools_compare_all_records_of_a_read() -> None:
         ("s.others[1] = s.others[2] = {'names': []}", "others[1]", "others[2]"),
         ("s.others[1] = s.others[2] = bytearray()", "others[1]", "others[2]"),
         ("s.anything[1] = s.notes", "notes", "anything[1]"),
-    ],
-)
-def test_a_command_fails_if_two_records_are_one_object(
-    store: Store, code: str, first: str, second: str
-) -> None:
-    with pytest.raises(CommandFailed, match=r"copy\.deepcopy") as caught:
-        run(store, code)
-    assert f"is in Shop.{first} and in Shop.{second}. " in str(caught.value)
-    assert store.outcome.changes is None
-
-
-@pytest.mark.parametrize(
-    ("code", "first", "second"),
-    [
         ("s.archive[1] = copied(s.orders[1])", "orders[1].lines", "archive[1].lines"),
+        ("s.orders[2] = Order([s.lines[1]]); s.lines[1].count = 5", "lines[1]", "orders[2].lines"),
         (
             "s.users['a'] = u = User(roles=['x']); s.users['b'] = u.model_copy()",
             "users['a'].roles",
             "users['b'].roles",
         ),
         ("s.users['a'] = u = User(roles=['x']); s.notes = u.roles", "notes", "users['a'].roles"),
-        ("s.notes = ['x']; s.others[1] = Label(more=s.notes)", "notes", "others[1].more"),
-        (
-            "s.boxes[1] = s.boxes[2] = Box(1), Box([1])",
-            "boxes[1][1].content",
-            "boxes[2][1].content",
-        ),
+        ("s.notes = ['x']; s.others[1] = Label(more=s.notes)", "notes", "others[1]"),
+        ("s.boxes[1] = s.boxes[2] = Box(1), Box([1])", "boxes[1]", "boxes[2]"),
         ("s.others[1] = s.others[2] = Pair('', [1])", "others[1].numbers", "others[2].numbers"),
-        ("s.anything[1] = dict.fromkeys('ab', [1])", "anything[1]['a']", "anything[1]['b']"),
     ],
 )
-def test_a_part_is_shared_until_the_command_ends(
+def test_a_command_fails_if_two_records_share_a_mutable_object(
     store: Store, code: str, first: str, second: str
 ) -> None:
-    def lengths(state: Shop) -> list[int]:
-        return [len(eval(f"s.{place}", {"s": state})) for place in (first, second)]
-
-    run(store, f"{code}; part = s.{first}; part *= 2; assert part is s.{second}")
-    assert store.read(lengths) == [2, 2]
-    run(store, f"s.{first}.clear()")
-    assert store.read(lengths) == [0, 2]
+    with pytest.raises(CommandFailed, match=r"copy\.deepcopy.*model_copy\(deep=True\)") as caught:
+        run(store, code)
+    assert f"is in Shop.{first} and in Shop.{second}, " in str(caught.value)
+    assert store.outcome.changes is None
 
 
-def test_a_record_inside_of_another_one_is_stored_by_value(store: Store) -> None:
-    run(store, "s.orders[2] = Order([s.lines[1]]); s.lines[1].count = 5")
-    run(store, "s.lines[1].count += 1")
-    assert store.read(lambda s: (s.orders[2].lines[0].count, s.lines[1].count)) == (5, 6)
+def test_two_places_in_one_record_share_a_part_until_the_command_ends(store: Store) -> None:
+    run(store, "s.anything[1] = dict.fromkeys('ab', [1])")
+    run(store, "s.anything[1]['a'].clear()")
+    assert store.read(lambda s: s.anything[1]) == {"a": [], "b": [1]}
 
 
 @pytest.mark.parametrize(

@@ -179,7 +179,6 @@ def test_a_caller_of_the_same_release_can_omit_the_field(old_user: Any, new_user
         ("", "s.users.delete_range(0, 2); s.archive['a'] = user"),
         ("", "del s.users[1]; s.users[2] = user"),
         ("", "del s.users[1]; s.archive['a'] = user"),
-        ("s.fax = '5'", "s.fax = user.fax"),
         ("s.owner = New('ann', '5')", "s.owner = user"),
         ("s.teams[1] = s.TEAM([New('ann', '5'), New('bob')])", "s.teams[1].members = [user]"),
         ("s.users[2] = New('cy', '12')", "s.users[1] = user; s.users[2].name = 'x'"),
@@ -249,8 +248,6 @@ def test_an_old_member_drops_no_argument_of_a_newer_caller(old_user: Any, new_us
         site.call(site.new, "save", new_user(name="ann", fax="34"))
     with pytest.raises(UnsupportedCommand, match="has the default for `fax`"):
         site.call(site.new, "save", new_user(name="ann"))
-    with pytest.raises(UnsupportedCommand, match="has the default for `fax`"):
-        site.call(site.new, "create", "ann")
     site.run(site.new, "s.users[2] = user")
     assert site.read(lambda state: dict(state.users)) == {
         1: new_user(name="ann", fax="12"),
@@ -269,6 +266,14 @@ def test_a_newer_caller_gets_no_default_for_a_kept_value(old_user: Any, new_user
         site.load(site.new, 1)
     with pytest.raises(OutcomeUnknown, match="a record has a value for `fax`"):
         site.call(site.new, "take", 1)
+
+
+def test_a_value_that_the_command_copies_to_another_place_is_not_protected() -> None:
+    """The guide says so. Only the name would connect `User.fax` with `People.fax`."""
+    site = Site()
+    site.run(site.new, "s.fax = '5'")
+    site.run(site.old, "s.fax = user.fax")
+    assert site.read(lambda state: state.fax) == ""
 
 
 def test_the_default_of_another_class_does_not_hide_a_reset() -> None:

@@ -31,7 +31,7 @@ from raftify_objects.state.transaction import run_command
 from raftify_objects.store.records import Changes
 from raftify_objects.values.codec import unpack
 from raftify_objects.values.equality import call_digests
-from raftify_objects.values.forms.classes import OMITTED
+from raftify_objects.values.forms.classes import pop_omitted
 from raftify_objects.values.json_calls import MethodJson, Parameter, show_exception
 from raftify_objects.values.methods import Method, split_call
 
@@ -462,7 +462,7 @@ def test_a_call_lists_the_fields_that_its_json_lacks(
     hint: Any, text: str, names: list[str]
 ) -> None:
     call = encoded(taking(hint), f'{{"value": {text}}}')
-    assert unpack(split_call(call)[1])[OMITTED] == names
+    assert sorted(each.name for each in pop_omitted(unpack(split_call(call)[1]))) == names
 
 
 class Shelter(State):
@@ -482,6 +482,37 @@ class Shelter(State):
     @command
     def reset(self, cat: Cat) -> None:
         self.visits = 0
+
+
+@dataclass
+class Stock:
+    quantity: int
+
+
+@dataclass
+class Wish:
+    item: str
+    quantity: int = 1
+
+
+class Grocery(State):
+    stock: Table[str, Stock]
+
+    @command
+    def buy(self, wish: Wish) -> int:
+        stock = self.stock.setdefault(wish.item, Stock(50))
+        stock.quantity -= wish.quantity
+        return stock.quantity
+
+
+def test_an_omitted_field_is_unrelated_to_its_name_in_another_class() -> None:
+    definition = definition_of(Grocery)
+    buy, records = definition.commands["buy"], Records()
+    for quantity in (49, 48):
+        call = encoded(buy, '{"wish": {"item": "tea"}}')
+        outcome = run_command(definition, records, call, CONTEXT)
+        assert buy.decode_result(outcome.result) == quantity
+        records.update(outcome.changes or Changes())
 
 
 def test_an_omitted_field_cannot_reset_a_stored_value() -> None:

@@ -99,14 +99,17 @@ class JobOrigin(NamedTuple):
     """The transaction that creates jobs. No two committed ones have the same cluster and revision.
 
     Attributes:
-        wall_clock: the leader's clock, in seconds since the Unix epoch. Delays begin at this time.
+        wall_clock: the leader's clock, in seconds since the Unix epoch.
         elapsed: `Context.elapsed`, in seconds.
+        now: `Context.now`, which can be later than `wall_clock`. Delays begin at this time,
+            because a program compares them with the times that it has computed from `now`.
     """
 
     cluster_uid: str
     revision: int
     wall_clock: float
     elapsed: float
+    now: float
 
     def new_job(self, number: int, time: float | None) -> JobRecord:
         """Return a job that has its key and its time, but no call yet.
@@ -302,7 +305,7 @@ class JobChanges:
         self._count += 1
         job = self._origin.new_job(self._count, self._time_of(when))
         if isinstance(when, timedelta):
-            end = max(0.0, round(self._origin.elapsed + when.total_seconds(), 6))
+            end = max(0.0, round(self._origin.elapsed + job.time - self._origin.wall_clock, 6))
             job = structs.replace(job, delay_end=end)
         if isinstance(target, EffectFunction):
             method = method_for_job(target)
@@ -379,7 +382,7 @@ class JobChanges:
         if when is None:
             return None
         if isinstance(when, timedelta):
-            return self._origin.wall_clock + when.total_seconds()
+            return self._origin.now + when.total_seconds()
         if isinstance(when, datetime) and when.utcoffset() is not None:
             return when.timestamp()
         raise mistake(

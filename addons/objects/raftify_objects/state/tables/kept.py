@@ -44,7 +44,7 @@ from msgspec import structs
 from raftify_objects.shapes.shape import Field, Shape
 from raftify_objects.values.codec import Codec, unpack
 from raftify_objects.values.forms.basic import Form, TypeLayout, forms_in, pack, wire_of
-from raftify_objects.values.forms.classes import UNSET, FieldsForm, listed
+from raftify_objects.values.forms.classes import UNSET, FieldName, FieldsForm, listed
 from raftify_objects.values.plain import is_fixed_tuple, items_of, members_by_wire
 
 #: A transaction forgets the objects that its code has dropped when it has this number of them.
@@ -174,11 +174,11 @@ class KeptValues:
     """What one transaction knows about the kept values in the records that it has used.
 
     Attributes:
-        withheld: the names of the kept fields in which it has found a value other than the default.
+        withheld: the kept fields in which it has found a value other than the default.
     """
 
     def __init__(self, kept: dict[str, _Members], *, is_read: bool) -> None:
-        self.withheld: set[str] = set()
+        self.withheld: set[FieldName] = set()
         self._kept = kept
         self._is_read = is_read
         #: The decoded objects by their `id`. A node refers to its object, so the `id` stays unique.
@@ -195,9 +195,9 @@ class KeptValues:
     def note(self, node: _Node) -> None:
         """Remember the objects of a record that was just decoded."""
         match = node.match
-        for name in match.kept.keys() - self.withheld:
-            if _has_value(node, name):
-                self.withheld.add(name)
+        for name in match.kept:
+            if isinstance(match.form, FieldsForm) and _has_value(node, name):
+                self.withheld.add(FieldName.of(match.form.owner, name))
         if match.layout.kind == "class" and not self._is_read:
             self._origins[id(node.value)] = node
             if len(self._origins) > self._max_origins:

@@ -83,11 +83,10 @@ class Table(MutableMapping[K, V]):
     `bytes`, numbers, `UUID`, dates, enums, and tuples of them, with at most about 500 bytes.
 
     - A command can change a value in place: `self.accounts[name].balance += 1`.
-    - Records are stored by value. Two records can share a part, such as a list, until the command
-      ends. It fails if two whole records are one mutable object: store a key, or a copy.
-    - A read can scan any number of records. It fails if it assigns or deletes one.
-    - In a read, each lookup returns a new object, so compare keys instead of using `is`. A change
-      of that object is not stored, and the test tools report it.
+    - Records are stored by value. A command fails if two of them share a mutable object, such as a
+      list: store a key, or `copy.deepcopy(...)`.
+    - A read can scan any number of records. It fails if it changes one, also in place.
+    - In a read, each lookup returns a new object, so compare keys instead of using `is`.
     - A loop can change the table. It visits the keys that existed at its start, and that were not
       deleted since.
     - A lookup of None finds no record, also if None is a part of a tuple or of a prefix.
@@ -153,9 +152,8 @@ class Table(MutableMapping[K, V]):
             raise KeyError(key)
         packed = self._pack(key)
         if packed in self._values:
-            value: V = self._values[packed]
-            if value is not _DELETED:
-                return value
+            if self._values[packed] is not _DELETED:
+                return self._use(packed)
         elif (data := self._read(packed)) is not None:
             return self._load(packed, data)
         raise KeyError(key)
@@ -334,7 +332,7 @@ class Table(MutableMapping[K, V]):
         size of a command, so delete a large range with `context().for_each`.
         """
         low, high = self._bounds(start, stop)
-        if self._scope.is_read:
+        if self._scope.refuses_changes:
             self._scope.refuse_change(self._field.codec.place)
         self._scope.touch(0)
         if start is None and stop is None:
@@ -417,18 +415,20 @@ class Table(MutableMapping[K, V]):
             scope.touch(len(data))
             self._values[packed] = value
             self._old[packed] = data
-        elif scope.loaded is not None:
-            scope.loaded.append(Record(self._field, packed, value, data))
+        if scope.watch is not None:
+            scope.watch.add(self._field, packed, value, data)
         return value
 
     def _use(self, packed: bytes) -> V:
         """Return the value of a key in `_values`. An `IndexedTable` notes this use."""
         value: V = self._values[packed]
+        if self._scope.watch is not None:
+            self._scope.watch.add(self._field, packed, value, b"")
         return value
 
     def _prepare_write(self, packed: bytes) -> bool:
         """Remember the stored bytes of a key before it is changed. Return True if it exists."""
-        if self._scope.is_read:
+        if self._scope.refuses_changes:
             self._scope.refuse_change(self._field.place(packed))
         if packed in self._values:
             return self._values[packed] is not _DELETED

@@ -45,7 +45,7 @@ from functools import cached_property
 from inspect import get_annotations
 from logging import Logger
 from types import MappingProxyType, MemberDescriptorType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import signature_of
@@ -80,7 +80,8 @@ IGNORABLE: Final = 1
 ABSENT: Final = None
 #: A key of the map with all arguments: the version of the caller's class, unless it is 1.
 VERSION: Final = 2
-#: Another key of that map. It lists the fields that the objects in the JSON of a call have lacked.
+#: Another key of that map. It lists the fields that the objects in the JSON of a call have lacked,
+#: each as the two parts of its `FieldName` with a line break between them.
 OMITTED: Final = 3
 #: The name of the field for the extra values of a model.
 EXTRA: Final = "__pydantic_extra__"
@@ -112,10 +113,26 @@ class Difference(Enum):
     OMITTED = 3
 
 
-#: Collects each difference in a call or a result, with its stored name. The first difference in a
-#: call creates the set, so that a call of the same release pays nothing. Each transaction has a new
+class FieldName(NamedTuple):
+    """A field of a class of this release. Equal names in two classes are different fields.
+
+    Attributes:
+        owner: the full name of the class.
+        name: the stored name of the field.
+    """
+
+    owner: str
+    name: str
+
+    @classmethod
+    def of(cls, owner: type, name: str) -> FieldName:
+        return cls(f"{owner.__module__}.{owner.__qualname__}", name)
+
+
+#: Collects each difference in a call or a result, with its field. The first difference in a call
+#: creates the set, so that a call of the same release pays nothing. Each transaction has a new
 #: context, and so begins without a set.
-DIFFERENCES: Final = ContextVar[set[tuple[Difference, str]] | None](
+DIFFERENCES: Final = ContextVar[set[tuple[Difference, FieldName]] | None](
     "raftify.differences", default=None
 )
 
@@ -311,7 +328,7 @@ class FieldsForm(Form):
             differences = set()
             DIFFERENCES.set(differences)
         if differences is not None and self.purpose is not Purpose.RECORD:
-            differences.update((difference, name) for name in names)
+            differences.update((difference, FieldName.of(self.owner, name)) for name in names)
 
     def fits(self, plain: Any) -> bool:
         if type(plain) is not dict:
@@ -615,13 +632,13 @@ def pop_version(arguments: Any) -> int:
     return version if type(version) is int else 1
 
 
-def pop_omitted(arguments: Any) -> Iterable[str]:
+def pop_omitted(arguments: Any) -> list[FieldName]:
     """Like `pop_version`, for `OMITTED`."""
     if type(arguments) is not dict or OMITTED not in arguments:
-        return ()
-    names = listed(arguments, OMITTED)
+        return []
+    parts = [each.partition("\n") for each in listed(arguments, OMITTED)]
     del arguments[OMITTED]
-    return names
+    return [FieldName(owner, name) for owner, _, name in parts]
 
 
 def _has_default(attribute: Attribute, plain: dict[Any, Any]) -> bool:

@@ -244,10 +244,9 @@ def test_lookups_that_need_no_order_or_have_no_key() -> None:
     assert (bool(state.by_name), bool(Logins().by_name)) == (True, False)
 
 
-def test_a_read_gets_new_objects_and_the_test_tools_report_their_change() -> None:
+def test_a_read_gets_new_objects_and_cannot_change_them() -> None:
     store = store_with("a")
     assert store.read(lambda state: state.by_name["a"].first()[1] is not state.logins[0])
-    store.definition = store.definition.for_tests()
     with pytest.raises(QueryFailed, match="it changes"):
         store.read(lambda state: setattr(state.by_name["a"].first()[1], "name", "b"))
 
