@@ -13,14 +13,19 @@ from __future__ import annotations
 import json
 import os
 import sys
-import threading
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Final, Self
 
 from rich import box
 from rich.console import Console
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    Progress,
+    TextColumn,
+    TimeRemainingColumn,
+    TransferSpeedColumn,
+)
 from rich.table import Table
 from rich.text import Text
 
@@ -29,13 +34,14 @@ from raftify.errors.text import printable
 
 #: A description of a node, a log or a membership, with values that JSON can contain.
 Json = Mapping[str, Any]
-#: Seconds until the first progress report. A faster command prints none.
-_DELAY: Final = 1.0
-#: Seconds between two progress reports on a terminal, where each one replaces the previous one.
-_TERMINAL_INTERVAL: Final = 0.2
-#: Seconds between two progress reports in a file or a pipe, where each one is a new line.
-_LINE_INTERVAL: Final = 5.0
-_ERASE_LINE: Final = "\r\x1b[K"
+#: The parts of a progress bar, before and after its step has reported a number of bytes.
+_STEP_COLUMNS: Final = (TextColumn("{task.description}", markup=False), BarColumn())
+_BYTE_COLUMNS: Final = (
+    *_STEP_COLUMNS,
+    DownloadColumn(binary_units=True),
+    TransferSpeedColumn(),
+    TimeRemainingColumn(),
+)
 
 
 class PipedConsole(Console):
@@ -213,47 +219,43 @@ def _membership_title(membership: Json) -> str:
 
 
 class ProgressReport:
-    """A context manager that prints the current step of a slow command to standard error.
+    """A context manager that shows the current step of a slow command as a bar on standard error.
 
-    It prints from a thread, so the reports continue while the command is blocked, for example in a
-    sync.
+    rich draws it from a thread, so it also moves while the command is blocked, for example in a
+    sync. The bar disappears at the end. A file or a pipe gets none.
     """
 
     def __init__(self) -> None:
-        self._text = "starting"
-        self._finished = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
+        self._is_terminal = sys.stderr.isatty()
+        self._progress = Progress(
+            *_STEP_COLUMNS,
+            console=Console(file=sys.stderr),
+            transient=True,
+            redirect_stdout=False,  # it can carry a backup
+        )
+        self._task = self._progress.add_task("starting", total=None)
 
     def __enter__(self) -> Self:
-        self._thread.start()
+        if self._is_terminal:
+            self._progress.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._finished.set()
-        self._thread.join()
+        if self._is_terminal:
+            self._progress.stop()
 
     def step(self, name: str) -> Callable[[int, int], None]:
         """Begin the step `name`, and return a function that reports its progress.
 
         That function takes the finished bytes, and the total bytes or 0 if they are unknown.
         """
+        self._progress.remove_task(self._task)
+        self._progress.columns = _STEP_COLUMNS
+        task = self._task = self._progress.add_task(printable(name), total=None)
 
         def update(done: int, total: int) -> None:
-            share = f" of {format_bytes(total)}, {100 * done // total} %" if total else ""
-            self._text = f"{name}: {format_bytes(done)}{share}"
+            if task == self._task:
+                self._progress.columns = _BYTE_COLUMNS
+                self._progress.update(task, completed=done, total=total or None)
 
-        self._text = name
         return update
-
-    def _run(self) -> None:
-        start = time.monotonic()
-        is_terminal = sys.stderr.isatty()
-        erase, end = (_ERASE_LINE, "") if is_terminal else ("", "\n")
-        if self._finished.wait(_DELAY):
-            return
-        with suppress(OSError):
-            while not self._finished.is_set():
-                line = f"{erase}{printable(self._text)} ({time.monotonic() - start:.0f} s){end}"
-                print(line, end="", file=sys.stderr, flush=True)
-                self._finished.wait(_TERMINAL_INTERVAL if is_terminal else _LINE_INTERVAL)
-            print(erase, end="", file=sys.stderr, flush=True)

@@ -8,9 +8,9 @@ import io
 import itertools
 import lzma
 import os
+import re
 import signal
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -424,22 +424,23 @@ def test_a_restore_that_is_interrupted_at_any_step(file: Path, backend: Backend 
 
 
 @pytest.mark.parametrize("is_terminal", [False, True])
-def test_progress_of_a_blocked_command(is_terminal: bool) -> None:
-    written = threading.Event()
-
+def test_only_a_terminal_shows_a_bar_with_rate_and_remaining_time(
+    is_terminal: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class Output(io.StringIO):
         def isatty(self) -> bool:
             return is_terminal
 
-        def flush(self) -> None:
-            written.set()
-
-    progress = ProgressReport()
-    progress.step("receiving")(1024, 4096)
-    with patch("sys.stderr", Output()) as output, patch("raftify.cli.output._DELAY", 0), progress:
-        assert written.wait(30)
-    assert "receiving: 1.0 KiB of 4.0 KiB, 25 %" in output.getvalue()
-    assert ("\r" in output.getvalue()) == is_terminal
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("NO_COLOR", "1")
+    with patch("sys.stderr", Output()) as output, ProgressReport() as progress:
+        update = progress.step("receiving [red]\x1b[2J")
+        update(1024, 4096)
+        update(2048, 4096)
+    text = output.getvalue()
+    bar = r"receiving \[red\].*2\.0/4\.0 KiB.*B/s.*0:00:0\d"
+    assert re.search(bar, text) if is_terminal else text == ""
+    assert "\x1b[2J" not in text
 
 
 def test_only_a_verified_backup_goes_to_standard_output(
