@@ -8,7 +8,6 @@ the compacted entries in an archive in the same form.
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -38,6 +37,8 @@ from raftify.monitoring.addon import load_addon
 from raftify.storage.history.log_archive import ArchiveReader
 from raftify.storage.history.log_reader import LogReader
 from raftify.storage.key_value.interface import Backend
+from raftify.storage.lmdb.environment import LmdbEnvironment
+from raftify.storage.records.directory import DATA_FILE
 from raftify.wire.records import SnapshotDescriptor
 from raftify.wire.report import describe_membership
 
@@ -255,7 +256,7 @@ def read_metadata(reader: LogReader) -> dict[str, object]:
             "reserved_ids": dict(membership.reserved_ids),
         },
         "known_store_ids": {str(i): name for i, name in reader.known_store_ids.items()},
-        "files": _disk_usage(reader.path),
+        "files": _disk_usage(reader),
     }
 
 
@@ -282,21 +283,25 @@ def _decode_snapshot(reader: LogReader, decoders: Decoders) -> FormatResult | No
         return decoders.snapshot(file)
 
 
-def _disk_usage(directory: Path) -> dict[str, int]:
+def _disk_usage(reader: LogReader) -> dict[str, int]:
     """Return the disk space of each file in bytes."""
     sizes = {}
-    for file in sorted(directory.rglob("*")):
+    for file in sorted(reader.path.rglob("*")):
         with suppress(FileNotFoundError):  # a running node may have just deleted a snapshot
             if file.is_file():
-                sizes[str(file.relative_to(directory))] = _size_on_disk(file.stat())
+                sizes[str(file.relative_to(reader.path))] = _size_on_disk(file, reader)
     return sizes
 
 
-def _size_on_disk(status: os.stat_result) -> int:
-    # The LMDB file is sparse, so its length is greater than its disk space. Windows has no
-    # `st_blocks`.
-    blocks: int | None = getattr(status, "st_blocks", None)
-    return status.st_size if blocks is None else blocks * _BLOCK_BYTES
+def _size_on_disk(file: Path, reader: LogReader) -> int:
+    status = file.stat()
+    if (blocks := getattr(status, "st_blocks", None)) is not None:
+        return int(blocks) * _BLOCK_BYTES
+    # Windows has no `st_blocks`. There, LMDB's file is sparse, and has the length of its whole map.
+    environment = reader._env
+    if file.name == DATA_FILE and isinstance(environment, LmdbEnvironment):
+        return environment.used_bytes()
+    return status.st_size
 
 
 def show_metadata(metadata: Json) -> None:

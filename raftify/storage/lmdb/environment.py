@@ -203,17 +203,17 @@ class LmdbEnvironment:
                 stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
                 for stat in (txn.stat(self.log_db), txn.stat(self.meta_db))
             )
-            reusable = self._used_bytes() - log - meta
+            reusable = self.used_bytes() - log - meta
         return StorageSpace(*disk_space(self.path), log, self._map_size, reusable)
 
     def is_more_than_half_full(self) -> bool:
         """Return True if the file has reached more than half of the map size."""
-        return self._used_bytes() > self._map_size // 2
+        return self.used_bytes() > self._map_size // 2
 
     @contextlib.contextmanager
     def reserved_space(self) -> Iterator[None]:
         """Increase the map size during the block if it is almost full."""
-        used = self._used_bytes()
+        used = self.used_bytes()
         if used + _RESERVED_BYTES <= self._map_size:
             yield
             return
@@ -235,7 +235,7 @@ class LmdbEnvironment:
             self._env.close()
         _open_files.discard(self._absolute_path)
 
-    def _used_bytes(self) -> int:
+    def used_bytes(self) -> int:
         """Return the size of all pages that were ever used. It never decreases."""
         return (self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"]
 
