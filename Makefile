@@ -192,6 +192,6 @@ build/%/oldest/.test: pyproject.toml
 	@touch $@
 
 build/%/newest/.test: pyproject.toml
-	uv venv --clear --python 3.14 $(@D)
+	uv venv --clear --python 3.15 $(@D)
 	uv pip install --quiet --python $(@D) $(EDITABLE) $(GROUPS)
 	@touch $@
