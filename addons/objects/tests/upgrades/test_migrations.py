@@ -68,6 +68,35 @@ def test_the_read_of_an_earlier_call_allows_no_assignment() -> None:
         converted(convert)
 
 
+@pytest.mark.parametrize("look", [lambda rows: sum(rows.values()), lambda rows: 0 in rows])
+def test_a_scan_and_a_test_for_a_key_allow_no_assignment(look: Callable[[Any], object]) -> None:
+    def convert(self: Any, key: int, value: int) -> None:
+        self.rows[key] = value
+        look(self.others)
+        self.others[0] = value
+
+    with pytest.raises(UpgradeRefused, match=r"key 1: it overwrites M\.others\[0\]"):
+        converted(convert)
+
+
+@pytest.mark.parametrize(
+    "code", ["self.totals[value] = key", "key > 1 or self.moved.update({1: 1})"]
+)
+def test_each_record_of_a_dropped_source_must_arrive_somewhere(code: str) -> None:
+    class Move(Migration, version=2, drops=("rows",)):
+        moved: Table[int, int]
+        totals: dict[int, int] = {}  # noqa: RUF012 - a field
+
+        @each("rows")
+        def move(self, key: int, value: int) -> None:
+            exec(code, {"self": self, "key": key, "value": value})
+
+    site = Site(release(rows=Table[int, int]))
+    site.edit(lambda shop: shop.rows.update({1: 5, 2: 5}))
+    with pytest.raises(UpgradeRefused, match=r"key 2: it has assigned no record.*shrinks=True"):
+        site.install(release(Move, moved=Table[int, int], totals=(dict[int, int], {})))
+
+
 def test_a_table_of_old_ids_does_not_hide_two_equal_keys() -> None:
     class ByEmail(Migration, version=2, drops=("users",)):
         accounts: Table[str, int]
