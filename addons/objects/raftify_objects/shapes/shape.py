@@ -66,12 +66,6 @@ class Field(Struct, frozen=True):
     codec: Codec
     default: bytes | None
 
-    def value_names(self) -> set[str]:
-        """Return the stored names of the fields in its classes, and that of a plain field."""
-        classes = (layout for layout in self.codec.layouts if layout.kind == "class")
-        names = {name for layout in classes for name in layout.parts}
-        return names if self.key else {*names, self.stored_name}
-
     def place(self, key: bytes) -> str:
         """Return the name of the record with the stored `key`, such as "Bank.accounts['a']"."""
         if self.key is None:

@@ -47,7 +47,7 @@ from raftify_objects.state.tables.table import Table
 from raftify_objects.store.jobs import MAX_NAME_BYTES
 from raftify_objects.values.forms.aliases import class_name
 from raftify_objects.values.forms.basic import Form
-from raftify_objects.values.forms.classes import check_constant
+from raftify_objects.values.forms.classes import FieldName, check_constant
 from raftify_objects.values.forms.resolution import is_generic
 from raftify_objects.values.methods import Method
 
@@ -166,19 +166,22 @@ class Definition:
         owners = (owner for field in self.fields.values() for owner in field.codec.owners)
         return [self.kind, *owners]
 
-    def migrated_names(self, version: int) -> set[str]:
-        """Return the `value_names` of the fields that the migrations above `version` can write."""
-        pending = [
-            each for each in map(definition_of, self.migrations) if each.shape.version > version
-        ]
-        fields = [field for each in pending for field in each.fields.values()]
-        return {name for field in fields for name in field.value_names()}
+    def is_migrated(self, field: FieldName, version: int) -> bool:
+        """Return True if a migration above `version` can write `field` in the stored records."""
+        places = {own.stored_name for own in self.fields.values() if own.codec.own_fields([field])}
+        return any(
+            field.name in layout.parts
+            for migration in map(definition_of, self.migrations)
+            if migration.shape.version > version
+            for written in migration.fields.values()
+            if written.stored_name in places
+            for layout in written.codec.layouts
+        )
 
     def for_tests(self) -> Definition:
         """Return a copy for a test tool, with more checks (`checks.py`).
 
-        Its commands compare the attributes of `classes`, and fail at an external effect. Its reads
-        fail if they change a record in place.
+        Its commands compare the attributes of `classes`, and fail at an external effect.
         """
         definition = copy.copy(self)
         definition.is_for_tests = True
@@ -223,7 +226,7 @@ class Definition:
             marker.time_limit,
             self.kind,
             version,
-            self.migrated_names,
+            self.is_migrated,
         )
         method.is_internal = marker.kind == "command" and _is_internal([value, *overridden])
         if marker.kind == "command" and len(name.encode()) > MAX_NAME_BYTES:

@@ -194,3 +194,23 @@ def test_a_higher_version_gets_no_default_for_a_computed_field() -> None:
     assert definition_of(AddsNotes).queries["get"].decode_result(data) == NewerDevice("a")
     with pytest.raises(QueryFailed, match="no migration has computed `note`"):
         definition_of(ComputesNotes).queries["get"].decode_result(data)
+
+
+@dataclass
+class Visit:
+    note: str = ""
+
+
+class VisitNotes(Migration, version=4):
+    visits: Table[int, Visit]
+
+
+@StoredAs("Fleet")
+class ComputesOtherNotes(Newer, version=4, migrations=[VisitNotes]):
+    visits: Table[int, Visit]
+
+
+def test_the_same_name_in_a_migration_of_another_table_refuses_no_result() -> None:
+    get = definition_of(New).queries["get"]
+    data = get.with_release(get.encode_result(Device("a")), ())
+    assert definition_of(ComputesOtherNotes).queries["get"].decode_result(data) == NewerDevice("a")
