@@ -38,7 +38,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import count
-from types import FrameType
+from types import FrameType, NoneType
 from typing import Any, Final, NamedTuple, NoReturn
 
 from raftify_objects.shapes.shape import Field
@@ -81,6 +81,7 @@ class _Guard(threading.local):
 _GUARD: Final = _Guard()
 #: `ReadRecords` keeps at least this number of records before it looks for unused ones.
 _FEW_RECORDS: Final = 16
+_WITHOUT_PARTS: Final = frozenset({str, bytes, int, float, bool, NoneType})
 
 
 class Record(NamedTuple):
@@ -256,11 +257,16 @@ class Content:
         #: What the identity of the objects does not show: sizes, bytes, and the value of a counter.
         self._details: list[object] = []
         seen = set[int]()
-        for item in self._objects:  # the list grows in this loop
+        pending = [value]
+        for item in pending:  # the list grows in this loop
             if id(item) not in seen:
                 seen.add(id(item))
+                start = len(self._objects)
                 self._add_parts(item)
                 self._details.append(len(self._objects))
+                parts = self._objects[start:]
+                if not _WITHOUT_PARTS.issuperset(map(type, parts)):  # far faster than this loop
+                    pending += parts
 
     def _add_parts(self, item: Any) -> None:
         kind = type(item)

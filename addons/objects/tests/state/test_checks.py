@@ -176,6 +176,30 @@ def test_a_command_changes_records_before_and_after_its_query(store: Store) -> N
     assert store.read(lambda s: s.lines[1].count) == 8
 
 
+def test_a_command_refuses_the_lazy_result_of_a_query() -> None:
+    class Lazy(State):
+        lines: Table[int, Line]
+
+        @query
+        def blanked(self) -> list[Line]:
+            return (setattr(each, "count", 0) or each for each in self.lines.values())  # type: ignore[return-value]
+
+        @command
+        def show(self) -> list[Line]:
+            return [*self.blanked()]
+
+    state = Lazy()
+    state.lines[1] = Line(5)
+    with pytest.raises(CommandFailed, match=r"returns an iterator.*Return a list"):
+        state.show()
+    assert state.lines[1].count == 5
+
+
+def test_a_query_sees_and_keeps_the_fields_that_its_command_has_changed(store: Store) -> None:
+    run(store, "s.count = 3; n = s.notes; n += 'a'; s.peek('assert s.count == 3'); n += 'b'")
+    assert store.read(lambda s: (s.count, s.notes)) == (3, ["a", "b"])
+
+
 def test_a_change_is_reported_instead_of_the_exception_that_follows_it(store: Store) -> None:
     assert_refused(store, "s.lines[1].count -= 1; raise KeyError('sold out')", "lines[1]")
 
