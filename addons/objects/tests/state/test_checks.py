@@ -182,7 +182,7 @@ def test_a_command_refuses_the_lazy_result_of_a_query() -> None:
 
         @query
         def blanked(self) -> list[Line]:
-            return (setattr(each, "count", 0) or each for each in self.lines.values())  # type: ignore[return-value]
+            return (setattr(each, "count", 0) or each for each in self.lines.values())  # type: ignore[return-value, func-returns-value]
 
         @command
         def show(self) -> list[Line]:
