@@ -690,8 +690,8 @@ class Raft(MembershipChanges, Generic[Machine_co]):
             RejectEntry: `apply` rejected the entry.
             UnsupportedCommand: a member's `entry_type` cannot decode it. Nothing was appended.
             ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
-            OutcomeUnknown (also as DeadlineExceeded): the entry may or may not take effect. If a
-                stop has interrupted the call, the `__cause__` is NodeStopped.
+            OutcomeUnknown, DeadlineExceeded: the entry may or may not take effect. If a stop
+                has interrupted the call, the `__cause__` is NodeStopped.
             LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
             NodeStopped: this node is not running. Nothing was appended.
         """
@@ -947,8 +947,7 @@ class Raft(MembershipChanges, Generic[Machine_co]):
         These nodes are members already, so that call only records their addresses.
 
         Raises:
-            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
-            OutcomeUnknown: see `MembershipChanges`.
+            RaftifyError: the errors of `change_config`.
         """
         if not isinstance(peers, TicketPeers):
             return await super().add_peers(peers, timeout=timeout)

@@ -18,7 +18,7 @@ from raftify.transport.connection.tls import is_from_secret
 
 
 class Admin:
-    """Rare calls for the leader. They have the timeouts and errors of `MembershipChanges`."""
+    """Rare calls for the leader. They have the timeouts and errors of `Raft.change_config`."""
 
     def __init__(self, owner: MembershipChanges) -> None:
         self._owner = owner
@@ -56,7 +56,7 @@ class Admin:
         Raises:
             ConfChangeRejected: more than 1,024 machines would be blocked. Each snapshot contains
                 their names.
-            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+            ConfigError, NoLeader, OutcomeUnknown: see `Raft.change_config`.
         """
         wanted = cast("list[str]", as_list("a list of machine names", names))
         for name in wanted:
@@ -80,7 +80,7 @@ class Admin:
         Raises:
             ConfChangeRejected: a member has an older release than another one, or is not
                 connected to the leader. The message names these members. Nothing was changed.
-            ConfigError, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+            ConfigError, NoLeader, OutcomeUnknown: see `Raft.change_config`.
         """
         return await self._owner._ask_leader(
             lambda leader, remaining: leader.raise_feature_level(timeout=remaining),
@@ -94,7 +94,7 @@ class Admin:
         Without a joint configuration the call has no effect.
 
         Raises:
-            PendingConfChange, NoLeader, OutcomeUnknown: see `MembershipChanges`.
+            PendingConfChange, NoLeader, OutcomeUnknown: see `Raft.change_config`.
         """
         return await self._owner._ask_leader(
             lambda leader, remaining: leader.leave_joint(timeout=remaining),

@@ -126,19 +126,19 @@ class RaftServiceClient(MembershipChanges):
     Its connections belong to one event loop at a time, so create a client for each thread. In the
     next event loop, for example in the next call of `asyncio.run`, it connects again.
 
-    `MembershipChanges` has the calls that change the membership. They are the same as on a node.
+    The calls that change the membership are the same as on a node.
 
     Calls for the leader follow it when it changes. They are repeated until their deadline if the
     request certainly had no effect, and raise:
 
-        TypeError: an argument has a wrong type. Nothing was sent.
-        ConfigError: an argument is invalid, or another thread uses the client. Nothing was sent.
-        NoLeader: no leader accepted the request before the deadline. The message says how each
-            address answered.
-        OutcomeUnknown: the request was sent and may or may not take effect. It is not repeated,
-            because it could take effect twice.
-        Rejected: the leader rejected the request.
-        TransportError: the client is closed, or all addresses belong to another cluster.
+    - `TypeError`: an argument has a wrong type. Nothing was sent.
+    - `ConfigError`: an argument is invalid, or another thread uses the client. Nothing was sent.
+    - `NoLeader`: no leader accepted the request before the deadline. The message says how each
+      address answered.
+    - `OutcomeUnknown`: the request was sent and may or may not take effect. It is not repeated,
+      because it could take effect twice.
+    - `Rejected`: the leader rejected the request.
+    - `TransportError`: the client is closed, or all addresses belong to another cluster.
 
     `timeout` is in seconds and covers the whole call. Cancelling a call ends the waiting, not the
     request. Concurrent calls share one connection to each node.

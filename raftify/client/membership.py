@@ -211,20 +211,7 @@ T = TypeVar("T")
 class MembershipChanges(ABC):
     """Calls that change the membership, through the leader. All of them can be repeated safely.
 
-    Each change raises:
-
-        ConfigError: an argument is invalid. Nothing was sent.
-        PendingConfChange: another change is pending. Two changes together could allow two separate
-            majorities.
-        ConfChangeRejected: the change is impossible, or an address is missing. Or it needs `force`:
-            a learner to be promoted is more than `Config.learner_max_lag` entries behind, or the
-            remaining active voters could not form a quorum.
-        JoinRejected: an id belonged to a removed node.
-        NoLeader: no leader accepted the change within `timeout` seconds.
-        OutcomeUnknown (also as DeadlineExceeded): the change may or may not take effect.
-
-    Some calls need several steps, for example the addition of a voter. If a later step fails, the
-    completed steps stay, and the call raises OutcomeUnknown. Check the members, or repeat the call.
+    `change_config` describes their errors, because the API reference omits this private class.
     """
 
     #: The certificates of the caller.
@@ -276,8 +263,7 @@ class MembershipChanges(ABC):
             if_index: see `change_config`.
 
         Raises:
-            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
-            OutcomeUnknown: see `MembershipChanges`.
+            RaftifyError: the errors of `change_config`.
         """
         deadline = Deadline(timeout := self._change_timeout(timeout))
         check_bool("retain", retain)
@@ -392,9 +378,8 @@ class MembershipChanges(ABC):
             if_index: see `change_config`.
 
         Raises:
-            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
-            OutcomeUnknown: see `MembershipChanges`.
             DeadlineExceeded: the learner was added, but did not catch up within `timeout` seconds.
+            RaftifyError: the errors of `change_config`.
         """
         timeout = self._change_timeout(timeout)
         deadline = Deadline(timeout)
@@ -438,8 +423,7 @@ class MembershipChanges(ABC):
         that is a voter already remains a voter.
 
         Raises:
-            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
-            OutcomeUnknown: see `MembershipChanges`.
+            RaftifyError: the errors of `change_config`.
         """
         wanted = peers if isinstance(peers, Peers) else Peers(peers)
         learners = [p for p in wanted.values() if p.initial_role is InitialRole.LEARNER]
@@ -468,6 +452,10 @@ class MembershipChanges(ABC):
         A change of more than one voter uses a joint configuration. The call returns after that was
         left, except with an explicit transition.
 
+        Each change of the membership can be repeated safely. Some need several steps, for example
+        the addition of a voter. If a later step fails, the completed steps stay, and the call
+        raises OutcomeUnknown. Check the members, or repeat the call.
+
         Args:
             change: a `ConfChangeV2`, instead of `add`, `add_learners`, `remove` and `transition`.
             peers: addresses of the new nodes in `change`.
@@ -480,8 +468,15 @@ class MembershipChanges(ABC):
                 already succeeded. Add a new voter as a learner first, because it needs two changes.
 
         Raises:
-            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
-            OutcomeUnknown: see `MembershipChanges`.
+            ConfigError: an argument is invalid. Nothing was sent.
+            PendingConfChange: another change is pending. Two changes together could allow two
+                separate majorities.
+            ConfChangeRejected: the change is impossible, or an address is missing. Or it needs
+                `force`: a learner to be promoted is more than `Config.learner_max_lag` entries
+                behind, or the remaining active voters could not form a quorum.
+            JoinRejected: an id belonged to a removed node.
+            NoLeader: no leader accepted the change within `timeout` seconds.
+            OutcomeUnknown, DeadlineExceeded: the change may or may not take effect.
         """
         if change is None:
             change = conf_change(
