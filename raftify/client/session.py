@@ -76,17 +76,6 @@ class Session:
     with its first call. It needs no `close`: the cluster forgets it after ten minutes without a
     call, and the next call registers it again. With TLS, only callers with the same name in their
     certificate can use it.
-
-    Args:
-        propose: sends one attempt without escaping its header, and takes a `timeout`.
-        timeout: default seconds for all attempts of a call.
-        max_attempts: a call ends after this many attempts with an unknown outcome; 0 for no limit.
-            Set it if a request can stop the leader, so that it does not stop each next leader, too.
-            A function is called after the first such attempt, and returns the number.
-        find_leader: is awaited with a `timeout` before each repetition, for example `read_index`.
-            Set it with `max_attempts`. Otherwise all attempts could go to the same failed leader.
-        waits_for_debugger: a call continues after its timeout while a debugger is active in this
-            process, and `find_leader` succeeds. The debugger may have stopped in the request.
     """
 
     def __init__(
@@ -98,6 +87,22 @@ class Session:
         find_leader: Callable[..., Awaitable[object]] | None = None,
         waits_for_debugger: bool = False,
     ) -> None:
+        """Create a session that has not registered yet.
+
+        Args:
+            propose: sends one attempt without escaping its header, and takes a `timeout`.
+            timeout: default seconds for all attempts of a call.
+            max_attempts: a call ends after this many attempts with an unknown outcome; 0 for no
+                limit. Set it if a request can stop the leader, so that it does not stop each next
+                leader, too. A function is called after the first such attempt, and returns the
+                number.
+            find_leader: is awaited with a `timeout` before each repetition, for example
+                `read_index`. Set it with `max_attempts`. Otherwise all attempts could go to the
+                same failed leader.
+            waits_for_debugger: a call continues after its timeout while a debugger is active in
+                this process, and `find_leader` succeeds. The debugger may have stopped in the
+                request.
+        """
         self._propose = propose
         self._timeout = timeout
         self._max_attempts = max_attempts

@@ -6,9 +6,8 @@
 The objects share the event loop of `raftify.blocking`, and follow its rules. At the exit of the
 interpreter, nodes and clients are closed, and leases expire.
 
-Raises:
-    ConfigError: a call was made inside a command or a read, or in a process that was forked while
-        its parent had a node or connections.
+A call raises ConfigError inside a command or a read, and in a process that was forked while its
+parent had a node or connections.
 """
 
 from __future__ import annotations
