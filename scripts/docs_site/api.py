@@ -3,9 +3,23 @@
 from __future__ import annotations
 
 import inspect
+from enum import Enum
+from functools import cached_property
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
+
+from scripts.docs_site.tasks import GROUPED_CLASSES, by_task
+
+#: A program gets the objects of these classes from a call, so their constructors are private.
+_PRIVATE_CONSTRUCTORS = {
+    "Raft", "Session", "NodeAdmin", "ClientAdmin", "LeaderTask", "Wait", "Watch", "LmdbStorage",
+    "KeyValueStorage", "LogReader", "Call", "RunContext", "SimulatedCluster", "SimulatedNetwork",
+    "SimulatedNode",
+    # the add-on
+    "BackupReader", "Change", "ClusterWatch", "Context", "HeldLock", "Index", "Matches",
+    "RecordedEffect", "Scheduled", "ScheduledEffect", "ScheduledSweep", "Table",
+}  # fmt: skip
 
 
 class Reference:
@@ -62,12 +76,36 @@ def _public_names(module: ModuleType) -> list[str]:
 
 def _directive(module: ModuleType, name: str) -> str:
     value = getattr(module, name)
-    if not inspect.isclass(value):
-        text = f"{'autofunction' if inspect.isfunction(value) else 'autodata'}:: {name}"
+    if inspect.isfunction(value):
+        text = f"autofunction:: {name}"
+    elif not inspect.isclass(value):
+        # The `repr` of a module has a path on the machine of the build.
+        text = f"autodata:: {name}" + ("" if isinstance(value, int) else "\n   :no-value:")
     elif issubclass(value, BaseException):
         text = f"autoexception:: {name}\n   :members:\n   :show-inheritance:"
     else:
-        foreign = [c.__name__ for c in value.__mro__ if not c.__module__.startswith("raftify")]
-        text = f"autoclass:: {name}\n   :members:\n   :undoc-members:\n"
-        text += f"   :inherited-members: {', '.join(foreign)}"
+        text = f"autoclass:: {name}{'()' if _hides_constructor(value) else ''}\n"
+        text += _members_by_task(value) if name in GROUPED_CLASSES else _all_members(value)
     return f"\n.. currentmodule:: {module.__name__}\n\n.. {text}\n"
+
+
+def _hides_constructor(kind: type) -> bool:
+    """Return True if the constructor is private, or if its signature tells the reader nothing."""
+    if kind.__name__ in _PRIVATE_CONSTRUCTORS or issubclass(kind, Enum):
+        return True
+    return list(inspect.signature(kind).parameters) == ["args", "kwargs"]
+
+
+def _all_members(kind: type) -> str:
+    foreign = [c.__name__ for c in kind.__mro__ if not c.__module__.startswith("raftify")]
+    return f"   :members:\n   :undoc-members:\n   :inherited-members: {', '.join(foreign)}"
+
+
+def _members_by_task(kind: type) -> str:
+    text = ""
+    for task, names in by_task([name for name in dir(kind) if not name.startswith("_")]).items():
+        text += f"\n{task}\n{'-' * len(task)}\n"
+        for name in names:
+            is_property = isinstance(getattr(kind, name), property | cached_property)
+            text += f"\n.. auto{'property' if is_property else 'method'}:: {kind.__name__}.{name}\n"
+    return text

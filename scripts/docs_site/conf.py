@@ -8,8 +8,10 @@ import re
 from typing import Any
 
 import mermaidx
+from sphinx.util.logging import getLogger
 
 import raftify
+from scripts.docs_site import docstrings
 
 project = "raftify"
 html_title = f"raftify {raftify.__version__}"
@@ -41,13 +43,12 @@ autosummary_generate = False
 maximum_signature_line_length = 80
 python_use_unqualified_type_names = True
 toc_object_entries_show_parents = "hide"
+napoleon_numpy_docstring = False  # its pass would undo a correction of `docstrings.convert`
 napoleon_custom_sections = [("Attributes", "params_style")]
 
 _DIAGRAM = re.compile(r"(?ms)^```mermaid\n(.*?)^```$")
 #: A block after the name of one of the two APIs. A git host shows both blocks with their names.
 _TAB = re.compile(r"(?ms)^\*\*(asyncio|blocking)\*\*\n\n(```.*?^```)$")
-#: The start of an indented block after a paragraph.
-_CODE_BLOCK = re.compile(r"(?m)^(\S.*\n\n)(?=    )")
 
 
 def _diagram(block: re.Match[str]) -> str:
@@ -68,11 +69,12 @@ def _create_tabs(_app: object, _page: str, source: list[str]) -> None:
     source[0] = _TAB.sub(r"````{tab} \1\n\2\n````", source[0])
 
 
-def _convert_docstring(*event: Any) -> None:
-    """Convert Markdown's code blocks to reStructuredText."""
+def _convert_docstring(_app: object, kind: str, name: str, *event: Any) -> None:
     lines = event[-1]
-    text = "\n".join(lines).replace("\nExample:\n", "\nExample:\n\n")
-    lines[:] = _CODE_BLOCK.sub(r"\1.. code-block:: default\n\n", text).split("\n")
+    text = "\n".join(lines)
+    for line in docstrings.invalid_items(text):
+        getLogger(__name__).warning("%s: an item must begin with 'names: ', not %r", name, line)
+    lines[:] = docstrings.convert(kind, name, text).split("\n")
 
 
 def _repair_signature(*event: Any) -> tuple[str | None, ...]:

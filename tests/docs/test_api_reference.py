@@ -1,0 +1,29 @@
+"""The build of the API reference refuses a member without a task, and a garbled docstring."""
+
+from __future__ import annotations
+
+import pytest
+
+from scripts.docs_site.docstrings import convert, invalid_items
+from scripts.docs_site.tasks import by_task
+
+
+def test_a_member_without_a_task_is_refused() -> None:
+    assert by_task(["session", "propose"])["Write"] == ["propose", "session"]
+    with pytest.raises(ValueError, match="new_call"):
+        by_task(["propose", "new_call"])
+
+
+def test_the_names_of_an_item_must_be_on_one_line() -> None:
+    assert not invalid_items("Raises:\n    NoLeader, Overloaded: one\n        sentence.\n\nText.")
+    text = "Raises:\n    ConfigError, NoLeader,\n    OutcomeUnknown: a reason.\n"
+    assert invalid_items(text) == ["ConfigError, NoLeader,"]
+
+
+def test_a_list_of_files_becomes_one_block() -> None:
+    text = convert("module", "package", "Text.\n\na.py   first\n\nb/     second\n")
+    assert text == "Text.\n\n.. code-block:: default\n\n    a.py   first\n\n    b/     second\n"
+
+
+def test_an_exported_constant_has_its_comment() -> None:
+    assert "No limit" in convert("data", "raftify.core.NO_LIMIT", str(int.__doc__))
