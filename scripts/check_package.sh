@@ -43,7 +43,7 @@ install "$work/framework" README.md
   cd "$work/framework"
   user/bin/python -c 'import importlib.util as u; assert not u.find_spec("raftify_objects")'
   user/bin/python first.py
-  user/bin/python first.py | grep "before: b'pear'"
+  user/bin/python first.py | grep "before: pear"
   user/bin/raftify-cli describe metadata logs/1
 )
 
