@@ -174,6 +174,11 @@ $(VENV)/.%: pyproject.toml
 	@PYTHON="$(PYTHON)" scripts/install.sh $(VENV) --group $*
 	@touch $@
 
+# PySyncObj has no wheel, but it needs no compiler.
+$(VENV)/.bench: pyproject.toml
+	@PYTHON="$(PYTHON)" scripts/install.sh $(VENV) --group bench --no-binary pysyncobj
+	@touch $@
+
 $(VENV)/.package: pyproject.toml
 	@PYTHON="$(PYTHON)" scripts/install.sh $(VENV)
 	@touch $@

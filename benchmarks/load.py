@@ -10,6 +10,8 @@ from typing import TypedDict, TypeVar
 T = TypeVar("T")
 
 PAYLOAD = bytes(range(100))
+#: The keys of the writes to a key-value store.
+KEYS = [f"k{number:07}" for number in range(200)]
 IN_FLIGHT = (1, 64, 1024)
 
 

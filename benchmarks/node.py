@@ -1,19 +1,14 @@
-"""A node or a client of a state machine. `benchmarks.process` has the protocol."""
+"""A node that counts entries of raw bytes. `benchmarks.process` has the protocol."""
 
 from __future__ import annotations
 
+from typing import TypeVar
+
 from benchmarks.load import Round, run_round
 from benchmarks.process import Setup, raft_config, run_process, serve, state_of
-from raftify import (
-    AbstractStateMachine,
-    Config,
-    InitialRole,
-    LmdbStorage,
-    Peer,
-    Peers,
-    Raft,
-    create_client,
-)
+from raftify import AbstractStateMachine, Config, InitialRole, LmdbStorage, Peer, Peers, Raft
+
+Machine = TypeVar("Machine", bound=AbstractStateMachine)
 
 
 class Counter(AbstractStateMachine):
@@ -39,13 +34,8 @@ class Counter(AbstractStateMachine):
         return self.applied.to_bytes(8)
 
 
-async def run_node(setup: Setup) -> None:
-    async def state() -> dict[str, object]:
-        return state_of(raft, raft.state_machine().applied)
-
-    async def read(in_flight: int, seconds: float) -> Round:
-        return await run_round(lambda _: raft.read(_applied), None, in_flight, seconds)
-
+def create_node(setup: Setup, machine: Machine) -> Raft[Machine]:
+    """Return a node with the default settings."""
     # With an initial leader, a new cluster does not wait for an election timeout.
     peers = Peers(
         Peer(
@@ -55,8 +45,17 @@ async def run_node(setup: Setup) -> None:
     )
     config = Config(initial_peers=peers, raft_config=raft_config())
     storage = LmdbStorage.create(setup.directory, config)
-    address = setup.addresses[setup.index]
-    async with Raft.bootstrap(setup.index + 1, address, storage, Counter(), config) as raft:
+    return Raft.bootstrap(setup.index + 1, setup.addresses[setup.index], storage, machine, config)
+
+
+async def run_node(setup: Setup) -> None:
+    async def state() -> dict[str, object]:
+        return state_of(raft, raft.state_machine().applied)
+
+    async def read(in_flight: int, seconds: float) -> Round:
+        return await run_round(lambda _: raft.read(_applied), None, in_flight, seconds)
+
+    async with create_node(setup, Counter()) as raft:
         await serve(raft.propose, state, read)
 
 
@@ -64,10 +63,5 @@ def _applied(counter: Counter) -> int:
     return counter.applied
 
 
-async def run_client(setup: Setup) -> None:
-    async with create_client(setup.addresses) as client:
-        await serve(client.propose)
-
-
 if __name__ == "__main__":
-    run_process(lambda setup: run_node(setup) if setup.directory else run_client(setup))
+    run_process(run_node)

@@ -3,44 +3,49 @@
 The events are:
 
   kill      the leader gets SIGKILL
-  stop      the leader stops as planned
-  freeze    the leader gets SIGSTOP
-  none      no fault
+  freeze    the leader gets SIGSTOP, so its connections stay open
   restart   all nodes are killed, and start again
   new       all nodes start with empty directories
-  busy      four other processes compute; it has one sample, and runs only with --only
+
+These run only with --only:
+
+  stop      the leader transfers the leadership and stops
+  none      no fault; this is the lower limit of the method
+  busy      no fault, but four other processes compute; it has one sample
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import os
 import sys
 import time
-from collections.abc import Sequence
-from dataclasses import asdict, replace
-from statistics import median
+from dataclasses import replace
 
 from benchmarks.driver import RESULTS, InvalidRun, Program
-from benchmarks.pauses.events import Experiment, Sample
+from benchmarks.pauses.events import Experiment
+from benchmarks.pauses.report import Report
 from benchmarks.peers import machine
 from benchmarks.peers.comparison import absolute
 from benchmarks.systems import catalog
-from benchmarks.systems.catalog import PYTHON, System, Unavailable
+from benchmarks.systems.catalog import ETCD, HASHICORP, PYTHON, System, Unavailable, variant
 from examples.support.children import TOP, ChildFailed
 from raftify.config.secret import generate_secret
 
-_EVENTS = ["kill", "stop", "freeze", "none", "restart", "new"]
+_EVENTS = ["kill", "freeze", "restart", "new"]
+_OTHER_EVENTS = ["stop", "none", "busy"]
 _NODE = "benchmarks.pauses.node"
+_ETCD_CLIENT = (*PYTHON, "benchmarks.pauses.etcd_client")
+_SHORT = "short-timers"
 _SYSTEMS = {
-    "raftify": System("raftify", Program((*PYTHON, _NODE)), client=(*PYTHON, _NODE)),
-    "etcd": replace(catalog.ETCD, client=(*PYTHON, "benchmarks.pauses.etcd_client")),
-    "hashicorp": catalog.LIBRARIES["hashicorp"],
+    "raftify": [System("raftify", Program((*PYTHON, _NODE)), client=(*PYTHON, _NODE))],
+    "etcd": [
+        replace(ETCD, client=_ETCD_CLIENT),
+        variant(ETCD, _SHORT, client=(*_ETCD_CLIENT, _SHORT)),
+    ],
+    "hashicorp": [HASHICORP, variant(HASHICORP, _SHORT)],
 }
-#: The table counts the pauses that are longer.
-_LONG_MS = 300
 #: Seconds for each measurement of the machine's speed.
 _SPEED_SECONDS = 1
 
@@ -52,7 +57,13 @@ def parse() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("--only", nargs="+", choices=[*_EVENTS, "busy"], default=_EVENTS, help="only these events")
+    add(
+        "--only",
+        nargs="+",
+        choices=_EVENTS + _OTHER_EVENTS,
+        default=_EVENTS,
+        help="only these events",
+    )
     add("--systems", nargs="+", choices=list(_SYSTEMS), default=list(_SYSTEMS), help="default: all")
     add("--checkout", type=absolute, metavar="DIR", help="also measure DIR/raftify")
     add("--samples", type=int, default=7, help="for each event (default: %(default)s)")
@@ -67,6 +78,7 @@ def parse() -> argparse.Namespace:
         "--results", type=absolute, default=RESULTS, metavar="DIR",
         help="for the results and the data of the nodes (default: bench-results)",
     )  # fmt: skip
+    add("--publish", action="store_true", help="write the results into the pages")
     arguments = parser.parse_args()
     if arguments.checkout and not (arguments.checkout / "raftify" / "__init__.py").exists():
         parser.error(f"--checkout: {arguments.checkout} does not contain the package raftify")
@@ -76,8 +88,7 @@ def parse() -> argparse.Namespace:
 def prepare(arguments: argparse.Namespace, objections: list[str]) -> list[System]:
     """Build the programs of the selected systems. Omit those that cannot run here."""
     systems = []
-    for name in arguments.systems:
-        system = _SYSTEMS[name]
+    for system in [system for name in arguments.systems for system in _SYSTEMS[name]]:
         try:
             program = catalog.program_of(system, arguments.build_dir)
         except Unavailable as error:
@@ -92,29 +103,6 @@ def prepare(arguments: argparse.Namespace, objections: list[str]) -> list[System
     return systems
 
 
-def table(samples: Sequence[Sample]) -> str:
-    """Return one line for each event, writer and system. The last three columns are totals."""
-    rows: dict[tuple[str, str, str], list[Sample]] = {}
-    for sample in samples:
-        rows.setdefault((sample.event, sample.writer, sample.system), []).append(sample)
-    titles = ["Event", "Writer", "System", "Samples", "Median, ms", "Maximum, ms"]
-    titles += [f"Above {_LONG_MS} ms", "Failed calls", "New terms"]
-    lines = [titles, ["---"] * 3 + ["---:"] * 6]
-    for names, row in rows.items():
-        pauses = [sample.ms for sample in row]
-        failed = [len(sample.errors) for sample in row if sample.errors is not None]
-        cells = [
-            str(len(row)),
-            f"{median(pauses):,.0f}",
-            f"{max(pauses):,.0f}",
-            str(sum(pause > _LONG_MS for pause in pauses)),
-            str(sum(failed)) if failed else "",
-            str(sum(sample.new_terms for sample in row)),
-        ]
-        lines.append([*names, *cells])
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-
-
 def main() -> int:
     arguments = parse()
     arguments.results.mkdir(parents=True, exist_ok=True)
@@ -126,25 +114,32 @@ def main() -> int:
     settings = machine.describe_machine() | {"nodes": arguments.nodes, "secret": arguments.secret}
     if "busy" in arguments.only:
         settings["busy seconds"] = arguments.busy_seconds
-    samples: list[Sample] = []
-    objections: list[str] = []
+    report = Report(settings)
+    objections = report.objections
+    selection = arguments.only, arguments.systems, arguments.nodes
+    if selection != (_EVENTS, list(_SYSTEMS), 3) or arguments.checkout or arguments.secret:
+        objections.append("the pages need the default events, systems and nodes")
     systems = prepare(arguments, objections)
+    if arguments.publish:
+        report.exit_on_objections()
     exit_code = 0
     with machine.observe_machine(settings, _SPEED_SECONDS):
         for event in arguments.only:
             for system in systems:
                 try:
-                    asyncio.run(Experiment(system, arguments, samples).measure(event))
+                    asyncio.run(Experiment(system, arguments, report.samples).measure(event))
                 except (ChildFailed, InvalidRun) as error:
                     objections.append(f'the event "{event}" of {system.title} failed: {error}')
                     exit_code = 1
     objections += machine.objections(settings)
-    saved = {"settings": settings, "samples": list(map(asdict, samples)), "objections": objections}
     path = arguments.results / time.strftime("pauses-%Y%m%d-%H%M%S.json")
-    path.write_text(json.dumps(saved, indent=1) + "\n", encoding="utf-8")
-    print("", table(samples), f"wrote {path}", sep="\n\n")
+    report.save(path)
+    report.draw(arguments.results)
+    print("", report.details(), f"wrote {path}", sep="\n\n")
     for objection in objections:
         print(f"do not publish: {objection}")
+    if arguments.publish:
+        report.publish()
     return exit_code
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
 
 import grpc
@@ -13,7 +14,7 @@ from benchmarks.process import Setup, cpu, run_process
 from examples.support.children import serve_commands
 
 #: The same as `writeTimeout` in systems/etcd/main.go, which has the reason.
-_TIMEOUT_SECONDS = 0.2
+_TIMEOUT_SECONDS = 0.02 if "short-timers" in sys.argv else 0.2
 #: With the default back-off of gRPC, a restarted member could be unreachable at the next fault.
 _OPTIONS = [("grpc.initial_reconnect_backoff_ms", 100), ("grpc.max_reconnect_backoff_ms", 100)]
 

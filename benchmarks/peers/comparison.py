@@ -57,7 +57,9 @@ async def compare(
             cluster = await stack.enter_async_context(
                 Cluster.open(program, arguments.results, system.members)
             )
-            source = await cluster.start_client(*system.client) if system.client else cluster.leader
+            source = cluster.leader
+            if system.client or system.is_own_client:
+                source = await cluster.start_client(*system.client)
             if system.needs_data:
                 await cluster.load(source, "write_data")
             running[system] = cluster, source
@@ -126,7 +128,7 @@ def make_parser(package: str, description: str, parts: list[str]) -> argparse.Ar
         "--results", type=absolute, default=RESULTS, metavar="DIR",
         help="for the results and the data of the nodes (default: bench-results)",
     )  # fmt: skip
-    add("--publish", action="store_true", help="write the tables into their pages")
+    add("--publish", action="store_true", help="write the results into the pages")
     return parser
 
 
@@ -164,6 +166,7 @@ def run(parts: Parts, arguments: argparse.Namespace, results: Report) -> int:
     results.objections += objections(results.settings)
     path = arguments.results / time.strftime("peers-%Y%m%d-%H%M%S.json")
     results.save(path)
+    results.draw(arguments.results)
     print("", *filter(None, results.blocks().values()), f"wrote {path}", sep="\n\n")
     for objection in results.objections:
         print(f"do not publish: {objection}")

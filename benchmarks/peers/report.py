@@ -1,25 +1,19 @@
-"""Turn the results of the comparison into the tables of the README and the manual.
-
-`python -m benchmarks.peers.report FILE` publishes the JSON file of a finished run.
-"""
+"""The results of a comparison, and their tables."""
 
 from __future__ import annotations
 
 import json
-import re
 import sys
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import median
 from typing import Any, ClassVar, Self
 
+from benchmarks import markdown
 from benchmarks.driver import FOLLOWER_CPU, LEADER_CPU, P50, P99, RATE
 from benchmarks.peers.machine import BUILD
-from examples.support.children import TOP
-
-_BLOCK = re.compile(r"(<!-- benchmark: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 #: The titles of the loads.
 WRITE = "write on the leader"
@@ -45,11 +39,8 @@ class Sample:
 class Report:
     """The results of a run. `objections` are the reasons against publishing them."""
 
-    #: The pages with the marked blocks.
-    documents: ClassVar[Sequence[Path]] = (
-        TOP / "README.md",
-        TOP / "docs/explanation/performance.md",
-    )
+    #: The pages with the marked blocks. A subclass sets them.
+    documents: ClassVar[Sequence[Path]] = ()
 
     settings: dict[str, Any]
     samples: list[Sample] = field(default_factory=list)
@@ -75,28 +66,33 @@ class Report:
             "method": self._method(),
         }
 
+    def draw(self, folder: Path) -> None:
+        """Write charts into `folder`. By default, a report has none."""
+
+    def medians(self, load: str, name: str) -> dict[str, dict[int, float]]:
+        """Return the medians of the value `name` by system and by the number in flight."""
+        found: dict[str, dict[int, list[float]]] = {}
+        for sample in self.samples:
+            if sample.load == load:
+                line = found.setdefault(sample.system, {})
+                line.setdefault(sample.in_flight, []).append(sample.values[name])
+        return {
+            system: {in_flight: median(rounds) for in_flight, rounds in line.items()}
+            for system, line in found.items()
+        }
+
     def _table(self, corner: str, loads: Sequence[str], *names: str) -> str:
         """Return a table with the medians of the values `names`, or "" without samples."""
         columns = sorted({sample.in_flight for sample in self.samples if sample.load in loads})
         if not columns:
             return ""
-        lines = [
-            [corner, "With", *(f"{in_flight:,} in flight" for in_flight in columns)],
-            ["---", "---", *["---:"] * len(columns)],
-        ]
+        lines = [[corner, "With", *(f"{in_flight:,} in flight" for in_flight in columns)]]
         for load in loads:
-            systems = dict.fromkeys(sample.system for sample in self.samples if sample.load == load)
-            for position, system in enumerate(systems):
-                cells = [self._cell((load, system, in_flight), names) for in_flight in columns]
+            medians = [self.medians(load, name) for name in names]
+            for position, system in enumerate(medians[0]):
+                cells = [_cell([each[system] for each in medians], column) for column in columns]
                 lines.append(["" if position else load, system, *cells])
-        return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-
-    def _cell(self, key: tuple[str, str, int], names: Sequence[str]) -> str:
-        rounds = [s.values for s in self.samples if (s.load, s.system, s.in_flight) == key]
-        if not rounds:
-            return ""
-        medians = [median(values[name] for values in rounds) for name in names]
-        return " / ".join(f"{value:,.{0 if value >= 10 else 1}f}" for value in medians)
+        return markdown.table(lines, text_columns=2)
 
     def _method(self) -> str:
         settings = self.settings
@@ -119,11 +115,12 @@ class Report:
         self.exit_on_objections()
         blocks = self.blocks()
         for path in documents or self.documents:
-            text = path.read_text(encoding="utf-8")
-            text = _BLOCK.sub(lambda match: f"{match[1]}\n{blocks[match[2]]}\n\n{match[3]}", text)
-            path.write_text(text, encoding="utf-8")
-            print(f"wrote {path}")
+            markdown.replace_blocks(path, blocks)
 
 
-if __name__ == "__main__":
-    Report.read(Path(sys.argv[1])).publish()
+def _cell(lines: Sequence[Mapping[int, float]], in_flight: int) -> str:
+    return " / ".join(format_number(line[in_flight]) for line in lines if in_flight in line)
+
+
+def format_number(value: float) -> str:
+    return f"{value:,.{0 if value >= 10 else 1}f}"

@@ -8,6 +8,7 @@ import sys
 from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 from benchmarks.driver import Program
 from benchmarks.load import IN_FLIGHT
@@ -24,16 +25,21 @@ class System:
 
     Attributes:
         client: the command of the client. Without it, the leader's process sends the requests.
+        is_own_client: the program of the nodes is also the client.
+        options: arguments for the program.
         folder: the folder with the Go or Rust source code. `program_of` then sets the command.
         package: an optional Python package that the program needs.
         round_factor: a factor for the seconds of a round, because a round needs several requests.
         needs_data: the command `write_data` must run before the first read.
         skips_slow_disk: it is not measured on the slow disk, which keeps the run short.
+        runs_alone: its idle nodes need so much CPU time that they would slow the other systems.
     """
 
     title: str
     program: Program = field(default_factory=Program)
     client: tuple[str, ...] = ()
+    is_own_client: bool = False
+    options: tuple[str, ...] = ()
     folder: str = ""
     package: str = ""
     members: int = 3
@@ -41,32 +47,51 @@ class System:
     round_factor: int = 1
     needs_data: bool = False
     skips_slow_disk: bool = False
+    runs_alone: bool = False
 
 
-#: The libraries. Their state machines only count entries.
+def variant(system: System, option: str, **changes: Any) -> System:
+    """Return a system with other settings. Its program has the values for `option`."""
+    title = f"{system.title}, {option.replace('-', ' ')}"
+    return replace(system, title=title, options=(option,), **changes)
+
+
+COUNTER = System("raftify, counter")
+TYPED = System("raftify, typed store", Program((*PYTHON, "benchmarks.stores")))
+SQLITE = replace(TYPED, title="raftify, SQLite", options=("sqlite",), skips_slow_disk=True)
+HASHICORP = System("hashicorp/raft", folder="hashicorp")
+RUST = System(
+    "raftify for Rust",
+    folder="raftify-rs",
+    max_in_flight=64,  # a round with 1,024 did not end within 45 s
+    round_factor=8,
+    skips_slow_disk=True,
+)
+SYNCOBJ = System(
+    "PySyncObj",
+    Program((*PYTHON, "benchmarks.systems.syncobj")),
+    package="pysyncobj",
+    round_factor=4,
+    skips_slow_disk=True,
+)
+#: The variants of each library. The state machines of the other libraries only count entries.
 LIBRARIES = {
-    "raftify": System("`raft.propose`"),
-    "hashicorp": System("hashicorp/raft", folder="hashicorp"),
-    "raftify-rs": System(
-        "raftify for Rust",
-        folder="raftify-rs",
-        max_in_flight=64,  # a round with 1,024 did not end within 45 s
-        round_factor=8,
-        skips_slow_disk=True,
-    ),
-    "pysyncobj": System(
-        "PySyncObj, not synced",
-        Program((*PYTHON, "benchmarks.systems.syncobj")),
-        package="pysyncobj",
-        round_factor=4,
-        skips_slow_disk=True,
-    ),
+    "raftify": [COUNTER, TYPED, SQLITE],
+    "hashicorp": [HASHICORP, variant(HASHICORP, "large-batches")],
+    "raftify-rs": [RUST, variant(RUST, "large-batches")],
+    "pysyncobj": [
+        SYNCOBJ,
+        variant(SYNCOBJ, "no-batches", round_factor=1),
+        variant(SYNCOBJ, "short-timers", round_factor=1, runs_alone=True),
+    ],
 }
 SERVICE = System(
-    "`RaftServiceClient.propose`",
-    Program((*WITH_SECRET, "benchmarks.node")),
-    client=(*WITH_SECRET, "benchmarks.node"),
-    max_in_flight=64,
+    "raftify, Python client",
+    Program((*WITH_SECRET, "benchmarks.stores")),
+    client=(*WITH_SECRET, "benchmarks.stores"),
+)
+ETCD_WITH_GO = System(
+    "etcd, Go client", Program(ports_per_node=2), folder="etcd", is_own_client=True
 )
 ETCD = System(
     "etcd",
@@ -76,6 +101,7 @@ ETCD = System(
     max_in_flight=64,
     needs_data=True,
 )
+ETCD_WITH_PYTHON = replace(ETCD, title="etcd, Python client")
 
 
 def command_with_checkout(directory: Path, module: str) -> tuple[str, ...]:
@@ -90,7 +116,7 @@ def command_with_checkout(directory: Path, module: str) -> tuple[str, ...]:
 def from_checkout(directory: Path) -> System:
     """Return a system that uses the package `raftify` in `directory` with these benchmarks."""
     program = Program(command_with_checkout(directory, "benchmarks.node"))
-    return System(f"`raft.propose` in {directory.name}", program)
+    return System(f"{COUNTER.title} in {directory.name}", program)
 
 
 class Unavailable(Exception):
@@ -106,14 +132,14 @@ def program_of(system: System, directory: Path) -> Program:
     if system.package and find_spec(system.package) is None:
         raise Unavailable(f"the package {system.package} is not installed")
     if not system.folder:
-        return system.program
+        return replace(system.program, command=(*system.program.command, *system.options))
     executable = directory / system.folder
     if not executable.exists():
         try:
             build(_SOURCES / system.folder, executable)
         except subprocess.CalledProcessError as error:
             raise Unavailable(f"the build has failed: {error}") from error
-    return replace(system.program, command=(str(executable),))
+    return replace(system.program, command=(str(executable), *system.options))
 
 
 def build(source: Path, executable: Path) -> None:

@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 
 from pysyncobj import SyncObj, SyncObjConf, replicated
 
 from benchmarks.process import Setup, run_process, serve
+
+#: The settings for each option of the command line. The first is the fastest for single writes, and
+#: the second for concurrent ones.
+_OPTIONS = {
+    "no-batches": {"appendEntriesUseBatch": False},
+    "short-timers": {"autoTickPeriod": 0.001, "appendEntriesPeriod": 0.001},
+}
 
 
 class Counter(SyncObj):  # type: ignore[misc]  # PySyncObj has no type annotations
@@ -26,6 +34,7 @@ async def run_node(setup: Setup) -> None:
         journalFile=f"{setup.directory}/journal",
         logCompactionMinTime=10**6,
         logCompactionMinEntries=10**9,
+        **_OPTIONS.get(sys.argv[1], {}),
     )
     counter = Counter(address, others, config)
     loop = asyncio.get_running_loop()

@@ -1,20 +1,23 @@
-"""Short runs of the benchmarks, and the publication of their figures."""
+"""Short runs of the benchmarks."""
 
 from __future__ import annotations
 
 import json
-import shutil
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from benchmarks.driver import FOLLOWER_CPU, LEADER_CPU, P50, P99, RATE
+from benchmarks.driver import RATE
 from benchmarks.peers import report
-from benchmarks.peers.machine import describe_machine
-from benchmarks.peers.report import Report, Sample
+from benchmarks.peers.report import Report
 from benchmarks.process import ELECTION_TICK_VARIABLE
 from tests.support.programs import names_in, needs_proc, processes_of, program
+
+
+def saved_run(tmp_path: Path) -> Path:
+    (path,) = (tmp_path / "results").glob("*.json")
+    return path
 
 
 async def count_samples(tmp_path: Path, module: str, *options: str) -> Counter[str]:
@@ -32,8 +35,7 @@ async def count_samples(tmp_path: Path, module: str, *options: str) -> Counter[s
     ) as bench:  # fmt: skip
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
-    (name,) = names_in(tmp_path / "results")
-    results = Report.read(tmp_path / "results" / name)
+    results = Report.read(saved_run(tmp_path))
     assert all(sample.values[RATE] > 0 for sample in results.samples)
     assert any("etcd" in objection for objection in results.objections)
     assert processes_of(tmp_path) == []
@@ -45,7 +47,8 @@ async def count_samples(tmp_path: Path, module: str, *options: str) -> Counter[s
 @needs_proc
 async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
     counts = await count_samples(tmp_path, "benchmarks.peers", "--systems", "raftify")
-    assert counts == {report.WRITE: 3, report.READ: 3, report.CLIENT_WRITE: 2}
+    assert counts == {report.WRITE: 9, report.READ: 3, report.CLIENT_WRITE: 3}
+    assert names_in(tmp_path / "results") == ["latency.svg", saved_run(tmp_path).name, "rates.svg"]
 
 
 @pytest.mark.real
@@ -60,30 +63,11 @@ async def test_the_pauses_are_measured_without_missing_peers(tmp_path: Path) -> 
     ) as bench:  # fmt: skip
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
-    (name,) = names_in(tmp_path / "results")
-    results = json.loads((tmp_path / "results" / name).read_text(encoding="utf-8"))
+    assert names_in(tmp_path / "results") == [saved_run(tmp_path).name, "pauses.svg"]
+    results = json.loads(saved_run(tmp_path).read_text(encoding="utf-8"))
     samples = results["samples"]
     rows = [(sample["event"], sample["writer"]) for sample in samples]
     assert rows == [("kill", "client"), ("kill", "node"), ("restart", "node")]
     assert all(sample["new_terms"] > 0 for sample in samples)
     assert any("etcd" in objection for objection in results["objections"])
     assert processes_of(tmp_path) == []
-
-
-def test_the_pages_get_the_medians_of_a_run_without_objections(tmp_path: Path) -> None:
-    pages = [Path(shutil.copy(path, tmp_path)) for path in Report.documents]
-    names = (RATE, P50, P99, LEADER_CPU, FOLLOWER_CPU)
-    results = Report(
-        describe_machine() | {"rounds": 3, "seconds": 1, report.FLUSH: 0.1},
-        [Sample(report.WRITE, "ours", 1, dict.fromkeys(names, n)) for n in (9000.0, 1.0, 2000.0)],
-        objections=["the machine was busy"],
-    )
-    row = f"| {report.WRITE} | ours | 2,000 |"
-    with pytest.raises(SystemExit):
-        results.publish(pages)
-    assert not any(row in page.read_text(encoding="utf-8") for page in pages)
-
-    results.objections.clear()
-    results.publish(pages)
-    results.publish(pages)
-    assert [page.read_text(encoding="utf-8").count(row) for page in pages] == [1, 1]

@@ -2,7 +2,7 @@ module bench/etcd
 
 go 1.26.0
 
-require go.etcd.io/etcd/client/v3 v3.7.4 // indirect
+require go.etcd.io/etcd/client/v3 v3.7.4
 
 require (
 	bench/goload v0.0.0

@@ -1,4 +1,4 @@
-// A server of etcd. It is started with the same function as in the etcd program.
+// A server or a client of etcd. The server is started with the same function as in the etcd program.
 package main
 
 import (
@@ -15,13 +15,17 @@ import (
 
 // A write that a member has forwarded to a dead leader waits for its timeout. The default of 7 s
 // would hide the time of the election.
-const writeTimeout = 200 * time.Millisecond
+var writeTimeout = 200 * time.Millisecond
 
 func urls(address string) []url.URL { return []url.URL{{Scheme: "http", Host: address}} }
 
 // main uses the first half of the addresses for clients and the second half for peers.
 func main() {
 	setup := goload.ReadSetup()
+	if setup.Directory == "" {
+		runClient(setup)
+		return
+	}
 	peers := setup.Addresses[len(setup.Addresses)/2:]
 	var members []string
 	for index, address := range peers {
@@ -35,6 +39,12 @@ func main() {
 	config.AdvertisePeerUrls, config.AdvertiseClientUrls = config.ListenPeerUrls, config.ListenClientUrls
 	// The etcd program sets this default. NewConfig does not.
 	config.WarningUnaryRequestDuration = embed.DefaultWarningUnaryRequestDuration
+	if goload.HasOption("short-timers") {
+		// The tuning guide of etcd allows this for a round trip of up to 10 ms.
+		config.TickMs /= 10
+		config.ElectionMs /= 10
+		writeTimeout /= 10
+	}
 	etcd, err := embed.StartEtcd(config)
 	goload.Check(err)
 	server := etcd.Server

@@ -22,7 +22,10 @@ var Payload = func() []byte {
 	return value
 }()
 
-// Setup is the only command line argument of a process.
+// HasOption reports whether the command line has this word. benchmarks/systems/catalog.py sets it.
+func HasOption(name string) bool { return slices.Contains(os.Args[1:], name) }
+
+// Setup is the last command line argument of a process.
 type Setup struct {
 	Index     int
 	Addresses []string
@@ -45,7 +48,7 @@ func Check(err error) {
 
 // ReadSetup parses the command line.
 func ReadSetup() (setup Setup) {
-	Check(json.Unmarshal([]byte(os.Args[1]), &setup))
+	Check(json.Unmarshal([]byte(os.Args[len(os.Args)-1]), &setup))
 	return setup
 }
 

@@ -37,6 +37,15 @@ func main() {
 	config.Logger = logger
 	config.BatchApplyCh = true
 	config.SnapshotThreshold = math.MaxUint64
+	if goload.HasOption("large-batches") {
+		// ValidateConfig accepts no higher value.
+		config.MaxAppendEntries = 1024
+	}
+	if goload.HasOption("short-timers") {
+		config.HeartbeatTimeout /= 10
+		config.ElectionTimeout /= 10
+		config.LeaderLeaseTimeout /= 10
+	}
 	snapshots := raft.NewDiscardSnapshotStore()
 	isRestart, err := raft.HasExistingState(cache, store, snapshots)
 	goload.Check(err)

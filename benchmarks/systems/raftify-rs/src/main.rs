@@ -110,14 +110,21 @@ fn create_node(setup: &Value, writes: Counter) -> Node {
     let logger = Arc::new(Slogger {
         slog: slog::Logger::root(slog::Discard, slog::o!()),
     });
+    let mut raft_config = RaftConfig {
+        id,
+        election_tick: 10,
+        heartbeat_tick: 3,
+        ..Default::default()
+    };
+    if std::env::args().any(|argument| argument == "large-batches") {
+        // By default, a message has one entry, and each commit causes further messages.
+        raft_config.max_size_per_msg = 1 << 20;
+        raft_config.batch_append = true;
+        raft_config.skip_bcast_commit = true;
+    }
     let config = ConfigBuilder::new()
         .log_dir(directory.to_owned())
-        .raft_config(RaftConfig {
-            id,
-            election_tick: 10,
-            heartbeat_tick: 3,
-            ..Default::default()
-        })
+        .raft_config(raft_config)
         .initial_peers(Peers {
             inner: peers,
             client_tls_config: None,
@@ -130,7 +137,7 @@ fn create_node(setup: &Value, writes: Counter) -> Node {
 
 #[tokio::main]
 async fn main() {
-    let setup = serde_json::from_str(&std::env::args().nth(1).unwrap()).unwrap();
+    let setup = serde_json::from_str(&std::env::args().last().unwrap()).unwrap();
     let writes = Counter::default();
     let node = create_node(&setup, writes.clone());
     tokio::spawn(node.clone().run());

@@ -1,0 +1,113 @@
+"""The tables and the chart of the pauses.
+
+`python -m benchmarks.pauses.report FILE` publishes the JSON file of a finished run.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from statistics import median
+from typing import Any, Self
+
+from benchmarks import charts, markdown
+from benchmarks.pauses.events import Sample
+
+#: The details count the pauses that are longer.
+_LONG_MS = 300
+#: The titles of the published columns, by event and writer.
+_COLUMNS = {
+    ("kill", "node"): "Killed leader",
+    ("kill", "client"): "The same, for a client",
+    ("freeze", "node"): "Frozen leader",
+    ("restart", "node"): "Restart of all nodes",
+    ("new", "node"): "New cluster",
+}
+
+
+@dataclass(slots=True)
+class Report:
+    """The results of a run. `objections` are the reasons against publishing them."""
+
+    settings: dict[str, Any]
+    samples: list[Sample] = field(default_factory=list)
+    objections: list[str] = field(default_factory=list)
+
+    @classmethod
+    def read(cls, path: Path) -> Self:
+        saved = json.loads(path.read_text(encoding="utf-8"))
+        samples = [Sample(**sample) for sample in saved["samples"]]
+        return cls(saved["settings"], samples, saved["objections"])
+
+    def save(self, path: Path) -> None:
+        path.write_text(json.dumps(asdict(self), indent=1) + "\n", encoding="utf-8")
+
+    def details(self) -> str:
+        """Return one line for each event, writer and system. The last three columns are totals."""
+        rows: dict[tuple[str, str, str], list[Sample]] = {}
+        for sample in self.samples:
+            rows.setdefault((sample.event, sample.writer, sample.system), []).append(sample)
+        titles = ["Event", "Writer", "System", "Samples", "Median, ms", "Maximum, ms"]
+        lines = [[*titles, f"Above {_LONG_MS} ms", "Failed calls", "New terms"]]
+        for names, row in rows.items():
+            pauses = [sample.ms for sample in row]
+            failed = [len(sample.errors) for sample in row if sample.errors is not None]
+            cells = [
+                str(len(row)),
+                f"{median(pauses):,.0f}",
+                f"{max(pauses):,.0f}",
+                str(sum(pause > _LONG_MS for pause in pauses)),
+                str(sum(failed)) if failed else "",
+                str(sum(sample.new_terms for sample in row)),
+            ]
+            lines.append([*names, *cells])
+        return markdown.table(lines, text_columns=3)
+
+    def _pauses(self, event: str, writer: str) -> dict[str, list[float]]:
+        """Return the milliseconds of the samples by system."""
+        found: dict[str, list[float]] = {}
+        for sample in self.samples:
+            if (sample.event, sample.writer) == (event, writer):
+                found.setdefault(sample.system, []).append(sample.ms)
+        return found
+
+    def _medians(self) -> str:
+        columns = [self._pauses(event, writer) for event, writer in _COLUMNS]
+        lines = [["Median, ms", *_COLUMNS.values()]]
+        for system in dict.fromkeys(sample.system for sample in self.samples):
+            cells = [f"{median(each[system]):,.0f}" if system in each else "" for each in columns]
+            lines.append([system, *cells])
+        return markdown.table(lines, text_columns=1)
+
+    def draw(self, folder: Path) -> None:
+        """Write the chart of the event "kill" into `folder`, if that event was measured."""
+        if pauses := self._pauses("kill", "node"):
+            kills = min(map(len, pauses.values()))
+            title = "Pause of the writes after the leader's process is killed"
+            note = (
+                f"Median and range of {kills} kills; {self.settings['nodes']} nodes on one machine."
+                " Short timers are a tenth of the defaults.\n"
+                "If the leader's machine stops answering, raftify also waits for an election"
+                " timeout: 1 to 2 s by default."
+            )
+            charts.draw_bars(folder / "pauses.svg", title, note, pauses)
+
+    def exit_on_objections(self) -> None:
+        if self.objections:
+            sys.exit("\n- ".join(["nothing was published:", *self.objections]))
+
+    def publish(
+        self, documents: Sequence[Path] = (markdown.MANUAL_PAGE,), images: Path = markdown.IMAGES
+    ) -> None:
+        """Write the table and the chart. Exit instead if there is an objection."""
+        self.exit_on_objections()
+        for path in documents:
+            markdown.replace_blocks(path, {"pauses": self._medians()})
+        self.draw(images)
+
+
+if __name__ == "__main__":
+    Report.read(Path(sys.argv[1])).publish()
