@@ -42,13 +42,13 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from examples.kvstore.log_store import SqliteStore
-from examples.rocksdb_store import RocksStore
 from raftify.storage import KeyValueStorage, LmdbStorage, MemStorage, StableStorage
 from raftify.testing.suites.storage_data import describe, take_step
 from tests.storage import kill_points
 from tests.storage.kill_points import ALLOW, IF_EQUAL, INSTRUCTION, LOAD, NUMBERS, RETURN
 from tests.storage.making import IDENTITY, MEMBERS
 from tests.support.arguments import directory_and_seeds
+from tests.support.storage.rocksdb import open_rocksdb
 
 _STEPS: Final = 40
 #: The constants and structures of `man seccomp_unotify`.
@@ -223,7 +223,7 @@ def main() -> None:
     backends: dict[str, Open] = {
         "lmdb": LmdbStorage.create,
         "sqlite": partial(KeyValueStorage.create, SqliteStore),
-        "rocksdb": partial(KeyValueStorage.create, RocksStore),
+        "rocksdb": partial(KeyValueStorage.create, open_rocksdb),
     }
     open_store = backends[directory.name]
     if kill_points.is_possible():

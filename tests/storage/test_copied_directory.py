@@ -12,7 +12,6 @@ from random import Random
 
 import pytest
 
-from examples.rocksdb_store import RocksStore
 from raftify.errors import StorageCorrupted, StorageFull, StorageLocked
 from raftify.storage import KeyValueStorage, LogReader
 from raftify.storage.interface import StableStorage
@@ -24,6 +23,7 @@ from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation.disk import SimulatedDisk
 from raftify.testing.simulation.disk_files import ProcessIsDead
 from tests.storage.making import IDENTITY, MEMBERS, fill
+from tests.support.storage.rocksdb import needs_rocksdb, open_rocksdb
 
 
 def _lmdb(path: Path) -> StableStorage:
@@ -34,7 +34,11 @@ Open = Callable[[Path], StableStorage]
 
 
 @pytest.fixture(
-    params=[_lmdb, partial(KeyValueStorage.create, RocksStore)], ids=["lmdb", "rocksdb"]
+    params=[
+        _lmdb,
+        pytest.param(partial(KeyValueStorage.create, open_rocksdb), marks=needs_rocksdb),
+    ],
+    ids=["lmdb", "rocksdb"],
 )
 def open_store(request: pytest.FixtureRequest) -> Open:
     function: Open = request.param
@@ -219,7 +223,7 @@ def check_set_aside(open_store: Open, path: Path, subdirectory: str) -> None:
     fill(storage)
     storage.close()
     assert has_log_set_aside(path)
-    backend = RocksStore if (path / subdirectory / "log.store").exists() else None
+    backend = open_rocksdb if (path / subdirectory / "log.store").exists() else None
     with LogReader.open(path / subdirectory, backend) as old:
         assert old.last_index == 301
         assert [*old.verify()] == []

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from examples.rocksdb_store import RocksStore
 from raftify.errors import StorageError
 from raftify.storage import KeyValueStorage
 from raftify.storage.interface import StableStorage
@@ -20,6 +19,7 @@ from raftify.storage.lmdb.storage import LmdbStorage
 from raftify.storage.memory import MemStorage
 from tests.storage.making import IDENTITY, MEMBERS
 from tests.support.storage.other_programs import delete, replace_by_copy, truncate
+from tests.support.storage.rocksdb import needs_rocksdb, open_rocksdb
 
 pytestmark = pytest.mark.skipif(
     sys.platform == "win32", reason="Windows removes no file that is open"
@@ -27,7 +27,10 @@ pytestmark = pytest.mark.skipif(
 
 
 @pytest.fixture(
-    params=[LmdbStorage.create, partial(KeyValueStorage.create, RocksStore)],
+    params=[
+        LmdbStorage.create,
+        pytest.param(partial(KeyValueStorage.create, open_rocksdb), marks=needs_rocksdb),
+    ],
     ids=["lmdb", "rocksdb"],
 )
 def create(request: pytest.FixtureRequest) -> Callable[[Path], StableStorage]:

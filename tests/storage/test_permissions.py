@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from examples.rocksdb_store import RocksStore
 from raftify import Config, LmdbStorage
 from raftify.node.snapshots import open_archive
 from raftify.storage import KeyValueStorage
 from raftify.storage.records.directory import set_aside_log
 from tests.storage.making import fill, make_entries
+from tests.support.storage.rocksdb import needs_rocksdb, open_rocksdb
 
 
 @pytest.fixture(autouse=True)
@@ -38,10 +38,12 @@ def expose(top: Path) -> None:
         path.chmod(0o755 if path.is_dir() else 0o644)
 
 
-@pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
+@pytest.mark.parametrize("backend", ["lmdb", pytest.param("rocksdb", marks=needs_rocksdb)])
 def test_new_and_old_files_are_private(tmp_path: Path, backend: str) -> None:
     create = (
-        partial(KeyValueStorage.create, RocksStore) if backend == "rocksdb" else LmdbStorage.create
+        partial(KeyValueStorage.create, open_rocksdb)
+        if backend == "rocksdb"
+        else LmdbStorage.create
     )
     path = tmp_path / "data"
     config = Config(compacted_log_dir=tmp_path / "archive")

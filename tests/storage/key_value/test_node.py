@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from examples.kvstore.log_store import SqliteStore
-from examples.rocksdb_store import RocksStore
 from raftify import Config, KeyValueStorage, Raft
 from raftify.errors import QuotaExceeded
 from raftify.storage import StableStorage
@@ -18,6 +17,7 @@ from raftify.storage.key_value.interface import Backend
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
+from tests.support.storage.rocksdb import needs_rocksdb, open_rocksdb
 from tests.support.storage.small_disk import small_disk
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
@@ -75,7 +75,7 @@ async def propose_when_there_is_space(raft: Raft[Forgetful]) -> None:
             await raft.read_index()
 
 
-@pytest.mark.parametrize("backend", [SqliteStore, RocksStore])
+@pytest.mark.parametrize("backend", [SqliteStore, pytest.param(open_rocksdb, marks=needs_rocksdb)])
 async def test_a_snapshot_ends_an_exceeded_quota(tmp_path: Path, backend: Backend) -> None:
     """The files of the store keep their size after the compaction."""
     config = Config(snapshot_entries=0, snapshot_bytes=0)
@@ -92,7 +92,7 @@ async def test_a_snapshot_ends_an_exceeded_quota(tmp_path: Path, backend: Backen
                 await raft.admin.make_snapshot()
 
 
-@pytest.mark.parametrize("backend", [SqliteStore, RocksStore])
+@pytest.mark.parametrize("backend", [SqliteStore, pytest.param(open_rocksdb, marks=needs_rocksdb)])
 async def test_the_entries_of_a_long_run_can_exceed_the_disk(
     tmp_path: Path, backend: Backend
 ) -> None:

@@ -15,7 +15,6 @@ from uuid import uuid4
 import pytest
 
 from examples.kvstore.log_store import Pair, SqliteStore
-from examples.rocksdb_store import RocksStore
 from raftify import Config, KeyValueStorage, LmdbStorage
 from raftify.core import HardState
 from raftify.errors import ConfigError, StorageCorrupted, StorageError, StorageFull
@@ -23,6 +22,7 @@ from raftify.storage import WriteBatch
 from raftify.storage.key_value.interface import Backend
 from raftify.storage.records.directory import set_aside_log, take_back_log
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
+from tests.support.storage.rocksdb import needs_rocksdb, open_rocksdb
 from tests.support.storage.small_disk import small_disk
 
 CONFLICT = WriteBatch(entries=make_entries(6, 13, term=2), hard_state=HardState(2, 2, 1))
@@ -124,6 +124,7 @@ def test_an_emptied_store_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
         KeyValueStorage.create(SqliteStore, tmp_path)
 
 
+@needs_rocksdb
 def test_a_directory_opens_only_with_its_backend(tmp_path: Path) -> None:
     """With a new log beside the existing one, the node could vote twice in a term."""
     filled(tmp_path / "sqlite").close()
@@ -133,7 +134,7 @@ def test_a_directory_opens_only_with_its_backend(tmp_path: Path) -> None:
     with pytest.raises(ConfigError):
         KeyValueStorage.create(SqliteStore, tmp_path / "lmdb")
     with pytest.raises(StorageCorrupted):
-        KeyValueStorage.create(RocksStore, tmp_path / "sqlite")
+        KeyValueStorage.create(open_rocksdb, tmp_path / "sqlite")
     with closing(KeyValueStorage.create(SqliteStore, tmp_path / "sqlite")) as storage:
         assert storage.last_index() == 10
 
@@ -182,7 +183,9 @@ def write_until_failure(storage: KeyValueStorage) -> None:
 
 @pytest.mark.slow
 @pytest.mark.real
-@pytest.mark.parametrize("backend", [SqliteStore, WithoutWal, RocksStore])
+@pytest.mark.parametrize(
+    "backend", [SqliteStore, WithoutWal, pytest.param(open_rocksdb, marks=needs_rocksdb)]
+)
 def test_a_full_disk_raises_storage_full(tmp_path: Path, backend: Backend) -> None:
     with small_disk(tmp_path / "small", 100) as disk:
         with closing(filled(disk / "log", backend)) as storage:

@@ -19,6 +19,7 @@ from raftify.core.types import HardState
 from raftify.storage import LmdbStorage, WriteBatch
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.support.forked_python import PYTHON
+from tests.support.storage.rocksdb import needs_rocksdb
 
 #: RAFTIFY_SOAK multiplies the number of seeds, for long test runs.
 SOAK = int(os.environ.get("RAFTIFY_SOAK", "1"))
@@ -48,7 +49,9 @@ def test_kill_at_each_system_call_leaves_a_complete_state(
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("backend", _SYNCED_FILES)
+@pytest.mark.parametrize(
+    "backend", ["lmdb", "sqlite", pytest.param("rocksdb", marks=needs_rocksdb)]
+)
 def test_acknowledged_writes_survive_a_power_failure(tmp_path: Path, backend: str) -> None:
     """The disk keeps only the data and the names for which the storage has called a sync."""
     found = _tally("sync_points", tmp_path / backend, seeds=SOAK)

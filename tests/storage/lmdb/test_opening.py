@@ -26,6 +26,7 @@ from raftify.storage.records import format as schema
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 from tests.storage.raw import get_raw, pack_state, put_raw
 from tests.support.forked_python import PYTHON
+from tests.support.storage.rocksdb import needs_rocksdb
 
 
 def make_store(directory: Path) -> LmdbStorage:
@@ -122,6 +123,7 @@ for number, backend in enumerate([None, RocksStore]):
 @pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@needs_rocksdb
 def test_storage_cannot_be_used_in_a_forked_process(tmp_path: Path) -> None:
     """The process waited forever for a thread of RocksDB when it exited."""
     script = [*PYTHON, "-c", _FORK_AND_READ, str(tmp_path)]

@@ -1,4 +1,4 @@
-"""The stores of the examples pass the conformance suite."""
+"""The example store on SQLite passes the conformance suites."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from examples.kvstore.log_store import SqliteStore
-from examples.rocksdb_store import RocksStore
 from raftify.storage import KeyValueStorage, StableStorage
 from raftify.testing import DurableStorageSuite, KeyValueStoreSuite
 
@@ -18,15 +17,6 @@ class TestSqlite(KeyValueStoreSuite):
     backend = SqliteStore
 
 
-class TestRocksDb(KeyValueStoreSuite):
-    backend = RocksStore
-
-
 class TestSqliteWithCache(DurableStorageSuite):
     def open(self, directory: Path) -> StableStorage:
         return KeyValueStorage.create(SqliteStore, directory)
-
-
-class TestRocksDbWithCache(DurableStorageSuite):
-    def open(self, directory: Path) -> StableStorage:
-        return KeyValueStorage.create(RocksStore, directory)
