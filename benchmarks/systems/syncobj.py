@@ -11,7 +11,7 @@ from benchmarks.process import Setup, run_process, serve
 
 #: The settings for each option of the command line. The first is the fastest for single writes, and
 #: the second for concurrent ones.
-_OPTIONS = {
+_OPTIONS: dict[str, dict[str, object]] = {
     "no-batches": {"appendEntriesUseBatch": False},
     "short-timers": {"autoTickPeriod": 0.001, "appendEntriesPeriod": 0.001},
 }
