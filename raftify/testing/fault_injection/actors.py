@@ -14,6 +14,7 @@ from raftify.errors import (
     InvariantViolation,
     NodeRemoved,
     RaftifyError,
+    RejectEntry,
     StorageCorrupted,
     StorageError,
     StoreIdMismatch,
@@ -139,6 +140,8 @@ class WorkloadClient(Actor):
         self._spread_reads = spread_reads
         self.random = Random(f"{context.config.seed}/{name}")
         self._client: RaftServiceClient | None = None
+        #: The error of the latest call at a node, or None if it had none.
+        self.last_error: RaftifyError | None = None
 
     async def run(self) -> None:
         context, random = self.context, self.random
@@ -248,10 +251,12 @@ class WorkloadClient(Actor):
         """Record the result of `begin`. Cancel it after `cancel_after` seconds."""
         context, machine = self.context, self.context.machine_of(node)
         called, start_count = context.now, node.start_count
+        self.last_error = None
         try:
             async with asyncio.timeout(cancel_after):
                 result = await node.call(begin)
         except RaftifyError as error:  # before TimeoutError, which includes DeadlineExceeded
+            self.last_error = error
             self._record_error(call, error)
         except TimeoutError:
             call.unknown()
@@ -325,13 +330,15 @@ class FinalChecks(Actor):
         context, client = self.context, self._client
         for node in members:
             call = await client.write(node, 10.0, must_succeed=True)
-            if call.outcome is not Outcome.OK:
-                raise CheckFailed(f"a write at {node} failed after recovery")
+            # `RejectEntry` is an answer of `apply`, so the cluster has committed the entry.
+            if call.outcome is not Outcome.OK and not isinstance(client.last_error, RejectEntry):
+                raise CheckFailed(f"a write at {node} failed after recovery") from client.last_error
             operation = context.workload.draw_read(client.random)
             if operation is not None:
                 call = await client.read(node, operation, 10.0)
                 if call.outcome is not Outcome.OK:
-                    raise CheckFailed(f"a read at {node} failed after recovery")
+                    text = f"a read at {node} failed after recovery"
+                    raise CheckFailed(text) from client.last_error
         await client.close()
         index = await context.cluster.converge()
         for node in members:

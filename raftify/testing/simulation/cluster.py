@@ -204,6 +204,7 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
         network: the simulated network, which can lose, delay and corrupt packets.
         random: source for random decisions of the scenario. It depends on the seed.
         initial_peers: the initial members with their roles; empty before `add_machines`.
+        make_machine: creates the state machine at each start of a node. Replace it for a rollout.
         config: settings of all nodes, except those whose `config` was set.
     """
 

@@ -69,3 +69,14 @@ def test_a_scenario_records_typed_results() -> None:
 def test_a_workload_proposes_typed_entries() -> None:
     report = run_seed(seed=1, workload=CounterWorkload(), size=3, seconds=5)
     assert report.operations["ok"] > 0
+
+
+def test_a_workload_can_propose_entries_that_apply_rejects() -> None:
+    """The last writes of the run took such an answer for a cluster that had not recovered."""
+
+    class Rejections(CounterWorkload):
+        def draw_write(self, random: Random, number: int) -> Add:
+            return Add(-1)
+
+    report = run_seed(seed=1, workload=Rejections(), size=3, seconds=2)
+    assert report.operations["RejectEntry"] > 0
