@@ -229,7 +229,7 @@ class ProgressReport:
         self._is_terminal = sys.stderr.isatty()
         self._progress = Progress(
             *_STEP_COLUMNS,
-            console=Console(file=sys.stderr),
+            console=Console(file=sys.stderr, soft_wrap=True),  # a warning can contain a path
             transient=True,
             redirect_stdout=False,  # it can carry a backup
         )
@@ -238,6 +238,8 @@ class ProgressReport:
     def __enter__(self) -> Self:
         if self._is_terminal:
             self._progress.start()
+            # A killed process could not restore the cursor that rich hides.
+            self._progress.console.show_cursor()
         return self
 
     def __exit__(self, *_: object) -> None:

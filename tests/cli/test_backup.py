@@ -437,6 +437,9 @@ def test_only_a_terminal_shows_a_bar_with_rate_and_remaining_time(
         update = progress.step("receiving [red]\x1b[2J")
         update(1024, 4096)
         update(2048, 4096)
+        assert output.getvalue().count("\x1b[?25l") == output.getvalue().count(
+            "\x1b[?25h"
+        )  # cursor
     text = output.getvalue()
     bar = r"receiving \[red\].*2\.0/4\.0 KiB.*B/s.*0:00:0\d"
     assert re.search(bar, text) if is_terminal else text == ""
