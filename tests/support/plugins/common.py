@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import sys
@@ -64,7 +65,12 @@ def _stop_the_blocking_api() -> Iterator[None]:
     for thread in threading.enumerate():
         if loop_thread and thread.name == loop_thread._LOOP_THREAD:
             loop = loop_thread._PROCESS.loop()
+            loop_thread._PROCESS.reset()
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
+            # The garbage collector can just have freed a client, which starts a task to close it.
+            if tasks := asyncio.all_tasks(loop):
+                for task in tasks:
+                    task.cancel()
+                loop.run_until_complete(asyncio.wait(tasks, timeout=1))
             loop.close()
-            loop_thread._PROCESS.reset()
