@@ -78,6 +78,8 @@ def _commands(parser: argparse.ArgumentParser) -> Iterator[str]:
     in_usage = positional + [option for option in options if option.required]
     yield f"### {parser.prog.partition(' ')[2]}"
     yield f"```text\n{' '.join([parser.prog, *map(_syntax, in_usage)])}\n```"
+    if parser.prog.split()[1] in load_addon().commands:
+        yield "**This command needs the add-on for replicated objects.**"
     yield from map(_paragraph, (parser.description or "").split("\n\n"))
     # The page itself explains ADDR and the usual exit codes.
     yield from _arguments([a for a in positional + options if a.metavar != "[ADDR]"])
