@@ -89,7 +89,7 @@ def _draw_panel(axes: Axes, panel: Panel) -> None:
 
 def draw_bars(path: Path, title: str, note: str, times: Mapping[str, Sequence[float]]) -> None:
     """Draw a bar for the median milliseconds of each system, and name their range."""
-    figure = Figure(figsize=(_WIDTH_INCHES, 1.3 + 0.38 * len(times)))
+    figure = Figure(figsize=(_WIDTH_INCHES, 1.5 + 0.38 * len(times)))
     axes = figure.subplots()
     for system, samples in times.items():
         middle = median(samples)

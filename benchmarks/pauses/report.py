@@ -89,9 +89,9 @@ class Report:
             title = "Pause of the writes after the leader's process is killed"
             note = (
                 f"Median and range of {kills} kills; {self.settings['nodes']} nodes on one machine."
-                " Short timers are a tenth of the defaults.\n"
-                "If the leader's machine stops answering, raftify also waits for an election"
-                " timeout: 1 to 2 s by default."
+                " etcd 3.7, hashicorp/raft 1.8.\n"
+                "Short timers are a tenth of the defaults. If the leader's machine stops answering,"
+                "\nraftify also waits for an election timeout: 1 to 2 s by default."
             )
             charts.draw_bars(folder / "pauses.svg", title, note, pauses)
 

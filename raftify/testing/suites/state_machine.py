@@ -194,7 +194,8 @@ class StateMachineSuite:
             _restore(copy, finish(), index)
             assert self.state_of(copy) == before, (
                 "the snapshot has the effects of later entries, so a restart would apply them "
-                "twice: copy each object that `apply` changes before the snapshot method returns"
+                "twice, or `restore` is incomplete. Copy each object that `apply` changes before "
+                "the snapshot method returns"
             )
 
     def test_restore_replaces_the_whole_state(self) -> None:
