@@ -94,6 +94,16 @@ async def test_a_timer_never_runs_before_its_time(members: Members) -> None:
     await members.call(leader, Kiosk.set_alarms, [1, 1.005, 1.05, 1.5, 2.4])
     await asyncio.sleep(3)
     assert await events(members) == ["due"] * 5
+    # The log now gets a time in the future. After the correction, only the leader's clock counts.
+    set_wall_clock(leader, 30)
+    await members.call(leader, Kiosk.note, "wrong clock")
+    set_wall_clock(leader, 0)
+    # `now` is 30 s ahead, so these times are in one and two seconds.
+    await members.call(leader, Kiosk.set_alarms, [-29, -28])
+    await asyncio.sleep(1.5)
+    assert (await events(members)).count("due") == 6
+    await asyncio.sleep(1)
+    assert (await events(members)).count("due") == 7
 
 
 @replicated(Kiosk)
