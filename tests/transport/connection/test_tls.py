@@ -205,6 +205,11 @@ class TestClients:
 
 
 class TestDates:
+    @pytest.fixture(autouse=True)
+    def _forget_earlier_files(self) -> None:
+        """pytest 8 gives these tests the same `tmp_path`, and the cache knows files by path."""
+        files_of.cache_clear()
+
     async def test_the_expired_certificate_of_a_node_is_rejected(
         self, machines: Machines, tmp_path: Path
     ) -> None:
