@@ -47,6 +47,8 @@ def enter() -> str:
         "" in the restarted program, or the reason why namespaces are not available.
     """
     if os.environ.get(_ENTERED):
+        # It is down in a new namespace. A run without a `NamespaceNetwork` needs it, too.
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
         return ""
     if sys.platform != "linux":
         return "network namespaces need Linux"
@@ -83,7 +85,6 @@ class NamespaceNetwork(Network):
     async def open(self) -> None:
         # `ip netns` stores the names of namespaces in /run.
         await run("mount", "-t", "tmpfs", "none", "/run")
-        await run("ip", "link", "set", "lo", "up")
         await run("ip", "link", "add", _BRIDGE, "type", "bridge")
         await run("ip", "address", "add", "10.77.0.1/16", "dev", _BRIDGE)
         await run("ip", "link", "set", _BRIDGE, "up")
