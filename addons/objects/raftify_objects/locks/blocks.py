@@ -105,11 +105,13 @@ class _Lookup(threading.local):
     #: The block of the last lookup of `__exit__` in this thread, until `__enter__` takes it.
     block: Block | None = None
     #: The code object that has made this lookup, and the id of the context manager. The id is None
-    #: for a lookup in the class, as `ExitStack` makes it.
+    #: for a lookup in the class, and for each lookup of an `ExitStack`.
     origin: tuple[object, int | None] = (None, None)
 
 
 _LOOKUP: Final = _Lookup()
+#: Since CPython 3.15, an `ExitStack` makes its lookup through these functions.
+_STACK_HELPERS: Final = ("_descriptor_get", "_lookup_special")
 #: The runner of the current context. The thread alone would not identify nested blocks, because a
 #: thread of a pool runs the blocks of unrelated requests. Frameworks give each request a new
 #: context.
@@ -124,7 +126,12 @@ class _ExitMethod:
 
     def __get__(self, instance: object, _kind: object = None) -> Callable[..., Any]:
         block = _LOOKUP.block = Block()
-        _LOOKUP.origin = sys._getframe(1).f_code, None if instance is None else id(instance)
+        frame = sys._getframe(1)
+        manager_id = None if instance is None else id(instance)
+        while frame.f_code.co_name in _STACK_HELPERS and frame.f_back is not None:
+            frame = frame.f_back
+            manager_id = None
+        _LOOKUP.origin = frame.f_code, manager_id
         # The owner must be freed when the block ends. A traceback keeps the frames of the call,
         # with their arguments. The partial is in none of them; the object of a bound method would
         # be.
