@@ -163,7 +163,8 @@ async def test_invalid_requests_have_the_status_400(tmp_path: Path) -> None:
             assert (await node.post(path, None, method=method))[0] == status
         assert await client.read("k") == "v"
         assert await node.stop() == 0
-        assert node.errors() == ""
+        (warning,) = node.errors().splitlines()  # on loopback, the example has no secret
+        assert "insecure: " in warning
 
 
 async def test_open_requests_finish_before_a_node_stops(tmp_path: Path) -> None:
