@@ -111,7 +111,8 @@ class KeyValueEnvironment:
         self._last_synced.record(txn.id())
 
     def _commit(self, txn: KeyValueTransaction) -> None:
-        before, after = self._version, txn.result()
+        before = self._version
+        after = txn.result()
         deletions = [(LOG_PREFIX, END_KEYS[LOG_PREFIX])] if txn.is_log_dropped else []
         items = [counts_item(after)]
         for key, value in txn.changes.items():

@@ -363,7 +363,8 @@ class PeerStream(PeerSender):
 
     def __init__(self, **arguments: Any) -> None:
         super().__init__(**arguments)
-        config, wake = self._config, self._queue.filled.set
+        config = self._config
+        wake = self._queue.filled.set
         #: The machine name that `_dialer` requires in the certificate of the peer.
         self._dialed_name = self._handshake.to_name
         self._dialer = Dialer(self.address, config, name=self._dialed_name)

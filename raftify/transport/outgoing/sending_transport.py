@@ -73,7 +73,8 @@ class SendingTransport(Transport):
         )
 
     def update_peers(self, peers: Mapping[int, Peer]) -> None:
-        service, snapshots = self._service, self._snapshots
+        service = self._service
+        snapshots = self._snapshots
         if self._stopped or service is None or snapshots is None:
             return
         own_id = service.handshake().from_id

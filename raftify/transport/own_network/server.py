@@ -128,7 +128,8 @@ class NetworkServer:
             call.end(None)
 
     async def _run_handler(self, call: _ServedCall) -> None:
-        name, context = call.method, cast("RpcContext", call)
+        name = call.method
+        context = cast("RpcContext", call)
         if name in (MESSAGES, INSTALL_SNAPSHOT, BACKUP.name, ProposeSession.NAME):
             await getattr(self._servicer, name)(None, context)
         elif name in RPCS:
