@@ -45,7 +45,7 @@ setup: $(VENV)/.test ## install the packages for the examples and the fast tests
 
 # These tests wait less, and each worker needs time to collect them.
 test: WORKERS = 3
-test: $(VENV)/.test ## run the fast tests of the framework
+test: $(VENV)/.test ## run the fast tests
 	$(PYTEST) $(ARGS)
 
 # `testpaths` in pyproject.toml has only the files of `make test`.
@@ -65,10 +65,8 @@ fix: $(VENV)/.lint ## fix what the linter can fix, and format the code
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
-# The manual imports the modules that it describes, so with the add-on it needs that environment.
-DOCS_VENV = $(if $(wildcard addons/objects),.venv-objects,$(VENV))
-docs: $(DOCS_VENV)/.docs ## build the manual into build/site, and check its links
-	@$(DOCS_VENV)/bin/python -m scripts.docs_site
+docs: $(VENV)/.docs ## build the manual into build/site, and check its links
+	@$(RUN) scripts.docs_site
 
 protos: ## write the gRPC stubs; it needs Python 3.11 or 3.12
 	PYTHON="$(PYTHON)" scripts/protos.sh
@@ -84,27 +82,23 @@ clean: ## remove the environments, the caches and the output of all targets
 
 # Long runs
 
-# An add-on sets these programs for its own kinds and faults.
-SIMULATION = tests.robustness.simulation
-MUTATION = scripts.mutation.run
-
 KIND = full
 SEEDS = 100
 SEED =
 sim: $(VENV)/.test ## simulate random faults; KIND=full SEEDS=100, or SEED=7 for one trace
 ifdef SEED
 	@mkdir -p sim-results
-	$(RUN) $(SIMULATION) $(KIND) --seed $(SEED) \
+	$(RUN) tests.robustness.simulation $(KIND) --seed $(SEED) \
 	  --trace sim-results/$(KIND)-$(SEED).txt --drawing sim-results/$(KIND)-$(SEED).html $(ARGS)
 else
-	$(RUN) $(SIMULATION) $(KIND) --first $(FIRST_SEED) --seeds $(SEEDS) $(ARGS)
+	$(RUN) tests.robustness.simulation $(KIND) --first $(FIRST_SEED) --seeds $(SEEDS) $(ARGS)
 endif
 
 chaos: $(VENV)/.integration ## inject faults into real processes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(ARGS)
 
 mutants: $(VENV)/.integration ## check that the tests and seeds find each deliberate fault
-	$(RUN) $(MUTATION) $(ARGS)
+	$(RUN) scripts.mutation.run $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## fuzz the decoders
 	$(RUN) tests.robustness.fuzz $(ARGS)
@@ -124,12 +118,12 @@ RELEASE_PARTS = check-package check-versions check-tests check-operations mutant
 release-check: ## run `mutants` and each of the following parts, with logs in build/logs
 	@scripts/run_targets.sh $(RELEASE_PARTS)
 
-check-package: ## build each wheel, install it, and run the first program of its README
+check-package: ## build the wheel, install it, and run the first program of the README
 	PYTHON="$(PYTHON)" scripts/check_package.sh
 
-check-versions: build/raftify/oldest/.test build/raftify/newest/.test ## `test` with other versions
-	$(MAKE) test VENV=build/raftify/oldest
-	$(MAKE) test VENV=build/raftify/newest
+check-versions: build/oldest/.test build/newest/.test ## `test` with other versions
+	$(MAKE) test VENV=build/oldest
+	$(MAKE) test VENV=build/newest
 
 # One test at a time, because another one would delay its processes.
 check-tests: $(VENV)/.release ## the `release` tests
@@ -164,9 +158,6 @@ check-crashes: $(VENV)/.test ## a crash at each `await` of a simulated node
 check-attacks: $(VENV)/.test ## invalid requests and floods on the port of a node
 	$(RUN) tests.robustness.attacks.port --seed $(FIRST_SEED) --minutes 10 $(ARGS)
 
-# An add-on has its own targets. The framework also works in a copy without addons/.
--include addons/*/targets.mk
-
 # Environments
 
 # The file .venv/.NAME records that the dependency group NAME of pyproject.toml is installed.
@@ -183,20 +174,16 @@ $(VENV)/.package: pyproject.toml
 	@PYTHON="$(PYTHON)" scripts/install.sh $(VENV)
 	@touch $@
 
-# The environments of `check-versions`. An add-on extends PROJECTS and GROUPS for its own ones.
-PROJECTS = .
-GROUPS = --group test
-EDITABLE = $(addprefix --editable ,$(PROJECTS))
-
+# The environments of `check-versions`.
 # The lower bounds come in a second step, because no release of grpcio-tools accepts all of them.
-build/%/oldest/.test: pyproject.toml
+build/oldest/.test: pyproject.toml
 	uv venv --clear --python 3.11 $(@D)
-	uv pip install --quiet --python $(@D) $(EDITABLE) $(GROUPS)
-	uv pip install --python $(@D) --upgrade --resolution lowest-direct $(EDITABLE) \
-	  $(PROJECTS:%=--requirements %/pyproject.toml) --all-extras
+	uv pip install --quiet --python $(@D) --editable . --group test
+	uv pip install --python $(@D) --upgrade --resolution lowest-direct --editable . \
+	  --requirements pyproject.toml --all-extras
 	@touch $@
 
-build/%/newest/.test: pyproject.toml
+build/newest/.test: pyproject.toml
 	uv venv --clear --python 3.15 $(@D)
-	uv pip install --quiet --python $(@D) $(EDITABLE) $(GROUPS)
+	uv pip install --quiet --python $(@D) --editable . --group test
 	@touch $@

@@ -25,6 +25,7 @@ LEADER_CPU, FOLLOWER_CPU = "leader, CPU µs", "each follower, CPU µs"
 RESULTS = TOP / "bench-results"
 #: Duration of a warm-up relative to its measurement.
 _WARM_UP = 0.2
+_MEMBERS = 3
 
 
 class InvalidRun(Exception):
@@ -43,8 +44,7 @@ class Cluster:
     """The processes of one system. `acknowledged` is the number of all successful writes."""
 
     def __init__(self, program: Program, children: Children, directory: Path, size: int) -> None:
-        #: It applies to the processes that start from now on.
-        self.program = program
+        self._program = program
         self._children = children
         self._directory = directory
         self.addresses = [f"127.0.0.1:{p}" for p in free_ports(size * program.ports_per_node)]
@@ -53,7 +53,6 @@ class Cluster:
         self.nodes: dict[int, Child] = {}
         self.leader_index = 0
         self.acknowledged = 0
-        self.allows_elections = False
 
     @classmethod
     @asynccontextmanager
@@ -70,10 +69,10 @@ class Cluster:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, program: Program, parent: Path, size: int = 3) -> AsyncIterator[Self]:
+    async def open(cls, program: Program, parent: Path) -> AsyncIterator[Self]:
         """Run a new cluster with its data below `parent`. Call `check` at the end."""
-        async with cls.create(program, parent, size) as cluster:
-            for index in range(size):
+        async with cls.create(program, parent, _MEMBERS) as cluster:
+            for index in range(_MEMBERS):
                 await cluster.start(index)
             await cluster.find_leader()
             yield cluster
@@ -83,21 +82,14 @@ class Cluster:
     def leader(self) -> Child:
         return self.nodes[self.leader_index]
 
-    @property
-    def follower_index(self) -> int:
-        return max(self.nodes.keys() - {self.leader_index})
-
     async def start_client(self, *command: str) -> Child:
         """Start a client, and wait until it answers. The default command is that of the system."""
         client = await self._spawn("client", self.leader_index, "", *command)
         await client.call("cpu")
         return client
 
-    def data_directory(self, index: int) -> Path:
-        return self._directory / f"node-{index + 1}"
-
     async def start(self, index: int) -> Child:
-        data = self.data_directory(index)
+        data = self._directory / f"node-{index + 1}"
         data.mkdir(mode=0o700, exist_ok=True)
         self.nodes[index] = await self._spawn(data.name, index, str(data))
         return self.nodes[index]
@@ -105,14 +97,10 @@ class Cluster:
     async def kill(self, index: int) -> None:
         await self.nodes.pop(index).kill()
 
-    def wipe(self, index: int) -> None:
-        """Take the data from a node that does not run. A deletion would stall the shared disk."""
-        self.data_directory(index).rename(self._directory / f"lost-{index + 1}")
-
     async def _spawn(self, name: str, index: int, directory: str, *command: str) -> Child:
         setup = Setup(index, self.addresses, directory)
         return await self._children.execute(
-            *(command or self.program.command),
+            *(command or self._program.command),
             json.dumps(asdict(setup)),
             log=self._directory / f"{name}.txt",
         )
@@ -157,7 +145,7 @@ class Cluster:
             InvalidRun: a node has another number, or the leader has changed since `find_leader`.
         """
         states = await self.catch_up()
-        if not self.allows_elections and any(s["term"] != self.term for s in states):
+        if any(s["term"] != self.term for s in states):
             raise InvalidRun(f"the leader of term {self.term} was replaced: {states}")
         if any(s["writes"] != self.acknowledged for s in states):
             raise InvalidRun(f"only {self.acknowledged:,} writes were acknowledged: {states}")
@@ -165,7 +153,7 @@ class Cluster:
     async def load(self, source: Child, command: str, *arguments: object) -> Round:
         """Run a command that returns a `Round`, and count its writes."""
         result: Round = await source.call(command, *arguments)
-        if command.startswith("write"):
+        if command == "write":
             self.acknowledged += result["acknowledged"]
         return result
 
@@ -186,15 +174,13 @@ class Cluster:
                 processes, before, await _cpu_seconds(processes), strict=True
             )
         }
-        values = {
+        return {
             RATE: result["per_second"],
             P50: result["p50_ms"],
             P99: result["p99_ms"],
             LEADER_CPU: used.pop(self.leader),
+            FOLLOWER_CPU: fmean(used.values()),
         }
-        if used:
-            values[FOLLOWER_CPU] = fmean(used.values())
-        return values
 
 
 async def _cpu_seconds(processes: Sequence[Child]) -> list[float]:

@@ -30,12 +30,7 @@ def percentile(ordered: Sequence[float], fraction: float) -> float:
 
 
 async def run_round(
-    request: Callable[[T], Awaitable[object]],
-    data: T,
-    in_flight: int,
-    seconds: float,
-    *,
-    items: int = 1,
+    request: Callable[[T], Awaitable[object]], data: T, in_flight: int, seconds: float
 ) -> Round:
     """Call `request(data)` repeatedly in `in_flight` tasks, at least once in each.
 
@@ -46,8 +41,6 @@ async def run_round(
     The time for the rate ends with the last of these calls. Otherwise the rate of a short round
     would be too low for a system that completes its calls in batches. A pause at the end still
     counts, because at most the median latency is subtracted.
-
-    The rate and `acknowledged` count each call as `items` records.
     """
     latencies: list[float] = []
     late: list[tuple[float, float]] = []
@@ -68,10 +61,7 @@ async def run_round(
     async with asyncio.TaskGroup() as group:
         for _ in range(in_flight):
             group.create_task(repeat())
-    result = _summarize(latencies, late, seconds)
-    result["per_second"] *= items
-    result["acknowledged"] *= items
-    return result
+    return _summarize(latencies, late, seconds)
 
 
 def _summarize(in_time: list[float], late: list[tuple[float, float]], seconds: float) -> Round:

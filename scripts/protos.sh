@@ -18,8 +18,3 @@ for file in eraftpb.proto raft_service.proto; do
 done
 $protoc -I build/protos --python_out=. --pyi_out=. build/protos/raftify/wire/*.proto
 $protoc -I build/protos --grpc_python_out=. build/protos/raftify/wire/raft_service.proto
-
-if [ -d addons/objects ]; then
-  $protoc -I raftify_objects/api=addons/objects/protos --python_out=addons/objects \
-    --pyi_out=addons/objects raftify_objects/api/state_service.proto
-fi

@@ -2,7 +2,6 @@
 # scripts/soak.sh PYTHON MINUTES FIRST_SEED: the program of `make soak`. It repeats the list below
 # with new seeds, until the time is over or a run fails. It prints each command before it runs it.
 set -eu
-shopt -s nullglob
 cd "$(dirname "$0")/.."
 python=$1
 minutes=$2
@@ -35,9 +34,6 @@ for ((round = 0; SECONDS < 60 * minutes; round++)); do
     run 11 "$python" -m tests.robustness.load.absent_members --minutes 10
     run 41 "$python" -m tests.robustness.load --minutes 40
   fi
-  for runs in addons/*/scripts/soak_round.sh; do
-    source "$runs"
-  done
   seed=$((seed + 20))
 done
 echo "soak: no run has failed"

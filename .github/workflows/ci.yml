@@ -55,8 +55,6 @@ jobs:
       - run: python -m examples.demo
       - if: runner.os == 'Linux'
         run: make test
-      - if: runner.os == 'Linux'
-        run: make test-objects ARGS='-m "not slow and not release"'
       # Many other tests use functions of Linux.
       - if: runner.os != 'Linux'
         run: python -m pytest tests/core tests/docs/test_readme.py tests/examples/test_three_nodes.py

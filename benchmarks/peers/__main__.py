@@ -10,14 +10,17 @@ The parts are:
 
 from __future__ import annotations
 
+import argparse
 import sys
 from collections.abc import Sequence
 
+from benchmarks.driver import RESULTS
 from benchmarks.peers import report
-from benchmarks.peers.comparison import Load, Parts, absolute, make_parser, parse, run
+from benchmarks.peers.comparison import Load, Parts, absolute, run
 from benchmarks.peers.pages import PagesReport
 from benchmarks.systems import catalog
 from benchmarks.systems.catalog import LIBRARIES, System
+from examples.support.children import TOP
 
 
 def parts_with(libraries: Sequence[System]) -> Parts:
@@ -36,9 +39,25 @@ def parts_with(libraries: Sequence[System]) -> Parts:
     }
 
 
-def main() -> int:
-    parser = make_parser(__package__, __doc__, list(parts_with([])))
-    add = parser.add_argument
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog=f"python -m {__package__}",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add, parts = parser.add_argument, list(parts_with([]))
+    add("--only", nargs="+", choices=parts, default=parts, help="measure only these parts")
+    add("--rounds", type=int, default=7, help="default: %(default)s")
+    add("--seconds", type=float, default=0.4, help="for each measurement (default: %(default)s)")
+    add(
+        "--build-dir", type=absolute, default=TOP / "build" / "peers", metavar="DIR",
+        help="for the built programs; delete one to build it again (default: build/peers)",
+    )  # fmt: skip
+    add(
+        "--results", type=absolute, default=RESULTS, metavar="DIR",
+        help="for the results and the data of the nodes (default: bench-results)",
+    )  # fmt: skip
+    add("--publish", action="store_true", help="write the results into the pages")
     add(
         "--systems", nargs="+", choices=list(LIBRARIES), default=list(LIBRARIES),
         help="measure only these libraries in the parts fast, alone and slow",
@@ -47,9 +66,16 @@ def main() -> int:
         "--checkout", type=absolute, metavar="DIR",
         help="also measure the writes of DIR/raftify in the parts fast and slow",
     )  # fmt: skip
-    arguments = parse(parser)
+    arguments = parser.parse_args()
+    if arguments.rounds < 1 or not 0 < arguments.seconds <= 10:
+        parser.error("--rounds must be at least 1, and --seconds above 0 and at most 10")
     if arguments.checkout and not (arguments.checkout / "raftify" / "__init__.py").exists():
         parser.error(f"--checkout: {arguments.checkout} does not contain the package raftify")
+    return arguments
+
+
+def main() -> int:
+    arguments = parse_arguments()
     libraries = [system for name in arguments.systems for system in LIBRARIES[name]]
     if arguments.checkout:
         libraries.append(catalog.from_checkout(arguments.checkout))

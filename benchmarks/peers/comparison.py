@@ -1,4 +1,4 @@
-"""Run the parts of a comparison, and report the results. An add-on has its own parts."""
+"""Run the parts of a comparison, and report the results."""
 
 from __future__ import annotations
 
@@ -13,15 +13,16 @@ from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 
-from benchmarks.driver import RATE, RESULTS, Cluster, InvalidRun, Program
+from benchmarks.driver import RATE, Cluster, InvalidRun, Program
 from benchmarks.load import IN_FLIGHT
 from benchmarks.peers import report
 from benchmarks.peers.disk import flush_ms, slow_disk
 from benchmarks.peers.machine import describe_machine, objections, observe_machine
-from benchmarks.peers.report import Report, Sample
+from benchmarks.peers.pages import PagesReport
+from benchmarks.peers.report import Sample
 from benchmarks.systems import catalog
 from benchmarks.systems.catalog import System, Unavailable
-from examples.support.children import TOP, ChildFailed
+from examples.support.children import ChildFailed
 
 _DELAY_MICROSECONDS = 1000
 #: Seconds for each measurement of the machine's speed. A run with very short rounds uses less.
@@ -54,14 +55,10 @@ async def compare(
     async with AsyncExitStack() as stack:
         running = {}
         for system, program in programs.items():
-            cluster = await stack.enter_async_context(
-                Cluster.open(program, arguments.results, system.members)
-            )
+            cluster = await stack.enter_async_context(Cluster.open(program, arguments.results))
             source = cluster.leader
             if system.client or system.is_own_client:
                 source = await cluster.start_client(*system.client)
-            if system.needs_data:
-                await cluster.load(source, "write_data")
             running[system] = cluster, source
         for number, load, in_flight in product(range(arguments.rounds), loads, IN_FLIGHT):
             rows = deque(load.rows.items())
@@ -77,7 +74,7 @@ async def compare(
     return samples
 
 
-def prepare(parts: Parts, arguments: argparse.Namespace, results: Report) -> list[Comparison]:
+def prepare(parts: Parts, arguments: argparse.Namespace, results: PagesReport) -> list[Comparison]:
     """Build the programs of the selected parts. Omit those that cannot run here."""
     comparisons = []
     for part in arguments.only:
@@ -97,7 +94,7 @@ def prepare(parts: Parts, arguments: argparse.Namespace, results: Report) -> lis
 
 
 @contextmanager
-def _skipping(name: str, results: Report) -> Iterator[None]:
+def _skipping(name: str, results: PagesReport) -> Iterator[None]:
     try:
         yield
     except Unavailable as error:
@@ -109,37 +106,7 @@ def absolute(path: str) -> Path:
     return Path(path).resolve()
 
 
-def make_parser(package: str, description: str, parts: list[str]) -> argparse.ArgumentParser:
-    """Return the parser of the program `package`, with the options of each comparison."""
-    parser = argparse.ArgumentParser(
-        prog=f"python -m {package}",
-        description=description,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    add = parser.add_argument
-    add("--only", nargs="+", choices=parts, default=parts, help="measure only these parts")
-    add("--rounds", type=int, default=7, help="default: %(default)s")
-    add("--seconds", type=float, default=0.4, help="for each measurement (default: %(default)s)")
-    add(
-        "--build-dir", type=absolute, default=TOP / "build" / "peers", metavar="DIR",
-        help="for the built programs; delete one to build it again (default: build/peers)",
-    )  # fmt: skip
-    add(
-        "--results", type=absolute, default=RESULTS, metavar="DIR",
-        help="for the results and the data of the nodes (default: bench-results)",
-    )  # fmt: skip
-    add("--publish", action="store_true", help="write the results into the pages")
-    return parser
-
-
-def parse(parser: argparse.ArgumentParser) -> argparse.Namespace:
-    arguments = parser.parse_args()
-    if arguments.rounds < 1 or not 0 < arguments.seconds <= 10:
-        parser.error("--rounds must be at least 1, and --seconds above 0 and at most 10")
-    return arguments
-
-
-def run(parts: Parts, arguments: argparse.Namespace, results: Report) -> int:
+def run(parts: Parts, arguments: argparse.Namespace, results: PagesReport) -> int:
     """Measure the selected parts, add them to `results`, and return the exit status."""
     arguments.results.mkdir(parents=True, exist_ok=True)
     # The nodes would inherit the secret of the user.

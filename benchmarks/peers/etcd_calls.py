@@ -1,6 +1,6 @@
-"""The gRPC methods of etcd that the benchmarks call.
+"""The gRPC method of etcd that the benchmarks call.
 
-The messages have only the used fields, with the numbers of etcd's rpc.proto and kv.proto.
+The messages have only the used fields, with the numbers of etcd's rpc.proto.
 They are built at the import, so the benchmarks need no generated code.
 """
 
@@ -16,38 +16,22 @@ from google.protobuf.message_factory import GetMessages
 _TIMEOUT_SECONDS = 10
 
 
-def _bytes(name: str, number: int) -> Field:
-    return Field(name=name, number=number, type=Field.TYPE_BYTES)
-
-
-def _list(name: str, number: int, of: str) -> Field:
-    return Field(name=name, number=number, type_name=of, label=Field.LABEL_REPEATED)
-
-
-_FIELDS: dict[str, list[Field]] = {
-    "KeyValue": [_bytes("value", 5)],
-    "PutRequest": [_bytes("key", 1), _bytes("value", 2)],
-    "PutResponse": [],
-    "RangeRequest": [_bytes("key", 1)],
-    "RangeResponse": [_list("kvs", 2, of="KeyValue")],
-}
-
-
 def _build_messages() -> dict[str, Any]:
     file = FileDescriptorProto(name="etcd.proto", syntax="proto3")
-    for name, fields in _FIELDS.items():
-        file.message_type.add(name=name, field=fields)
+    key = Field(name="key", number=1, type=Field.TYPE_BYTES)
+    value = Field(name="value", number=2, type=Field.TYPE_BYTES)
+    file.message_type.add(name="PutRequest", field=[key, value])
+    file.message_type.add(name="PutResponse")
     return GetMessages([file])
 
 
 _MESSAGES = _build_messages()
 
 
-def etcd_method(channel: Any, name: str) -> Callable[..., Any]:
-    """Return a function that calls a method. Its arguments are the fields of the request."""
-    request = _MESSAGES[f"{name}Request"]
-    response = _MESSAGES[f"{name}Response"]
+def etcd_put(channel: Any) -> Callable[..., Any]:
+    """Return a function that calls `Put`. Its arguments are the fields of the request."""
+    request, response = _MESSAGES["PutRequest"], _MESSAGES["PutResponse"]
     call = channel.unary_unary(
-        f"/etcdserverpb.KV/{name}", request.SerializeToString, response.FromString
+        "/etcdserverpb.KV/Put", request.SerializeToString, response.FromString
     )
     return lambda **fields: call(request(**fields), timeout=_TIMEOUT_SECONDS)

@@ -31,10 +31,11 @@ _SELECTION: dict[str, dict[str, list[System]]] = {
     },
 }
 _PANELS = {WRITE: "on the leader", CLIENT_WRITE: "of a client"}
+_DOCUMENTS = (markdown.README, markdown.MANUAL_PAGE)
 
 
 class PagesReport(Report):
-    documents = (markdown.README, markdown.MANUAL_PAGE)
+    """A report that can write its tables and charts into the pages."""
 
     def blocks(self) -> dict[str, str]:
         blocks = super().blocks()
@@ -64,8 +65,18 @@ class PagesReport(Report):
             if panels:
                 charts.draw_lines(folder / file, panels)
 
-    def publish(self, documents: Sequence[Path] = (), images: Path = markdown.IMAGES) -> None:
-        super().publish(documents)
+    def exit_on_objections(self) -> None:
+        if self.objections:
+            sys.exit("\n- ".join(["nothing was published:", *self.objections]))
+
+    def publish(
+        self, documents: Sequence[Path] = _DOCUMENTS, images: Path = markdown.IMAGES
+    ) -> None:
+        """Replace the marked blocks of the documents. Exit instead if there is an objection."""
+        self.exit_on_objections()
+        blocks = self.blocks()
+        for path in documents:
+            markdown.replace_blocks(path, blocks)
         self.draw(images)
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import sys
 import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import median
-from typing import Any, ClassVar, Self
+from typing import Any, Self
 
 from benchmarks import markdown
 from benchmarks.driver import FOLLOWER_CPU, LEADER_CPU, P50, P99, RATE
@@ -39,9 +38,6 @@ class Sample:
 class Report:
     """The results of a run. `objections` are the reasons against publishing them."""
 
-    #: The pages with the marked blocks. A subclass sets them.
-    documents: ClassVar[Sequence[Path]] = ()
-
     settings: dict[str, Any]
     samples: list[Sample] = field(default_factory=list)
     objections: list[str] = field(default_factory=list)
@@ -65,9 +61,6 @@ class Report:
             "cpu": self._table("Leader / follower, µs", writes, LEADER_CPU, FOLLOWER_CPU),
             "method": self._method(),
         }
-
-    def draw(self, folder: Path) -> None:
-        """Write charts into `folder`. By default, a report has none."""
 
     def medians(self, load: str, name: str) -> dict[str, dict[int, float]]:
         """Return the medians of the value `name` by system and by the number in flight."""
@@ -105,17 +98,6 @@ class Report:
         if SLOW_FLUSH in settings:
             text += f", and {settings[SLOW_FLUSH]:.2f} ms on the slow disk"
         return textwrap.fill(text + ".", 100)
-
-    def exit_on_objections(self) -> None:
-        if self.objections:
-            sys.exit("\n- ".join(["nothing was published:", *self.objections]))
-
-    def publish(self, documents: Sequence[Path] = ()) -> None:
-        """Replace the marked blocks of the documents. Exit instead if there is an objection."""
-        self.exit_on_objections()
-        blocks = self.blocks()
-        for path in documents or self.documents:
-            markdown.replace_blocks(path, blocks)
 
 
 def _cell(lines: Sequence[Mapping[int, float]], in_flight: int) -> str:

@@ -16,7 +16,7 @@ from raftify.config.secret import generate_secret
 
 _SOURCES = Path(__file__).parent
 PYTHON = (sys.executable, "-m")
-WITH_SECRET = ("env", f"RAFTIFY_SECRET={generate_secret()}", *PYTHON)
+_WITH_SECRET = ("env", f"RAFTIFY_SECRET={generate_secret()}", *PYTHON)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,6 @@ class System:
         folder: the folder with the Go or Rust source code. `program_of` then sets the command.
         package: an optional Python package that the program needs.
         round_factor: a factor for the seconds of a round, because a round needs several requests.
-        needs_data: the command `write_data` must run before the first read.
         skips_slow_disk: it is not measured on the slow disk, which keeps the run short.
         runs_alone: its idle nodes need so much CPU time that they would slow the other systems.
     """
@@ -42,10 +41,8 @@ class System:
     options: tuple[str, ...] = ()
     folder: str = ""
     package: str = ""
-    members: int = 3
     max_in_flight: int = IN_FLIGHT[-1]
     round_factor: int = 1
-    needs_data: bool = False
     skips_slow_disk: bool = False
     runs_alone: bool = False
 
@@ -87,8 +84,8 @@ LIBRARIES = {
 }
 SERVICE = System(
     "raftify, Python client",
-    Program((*WITH_SECRET, "benchmarks.stores")),
-    client=(*WITH_SECRET, "benchmarks.stores"),
+    Program((*_WITH_SECRET, "benchmarks.stores")),
+    client=(*_WITH_SECRET, "benchmarks.stores"),
 )
 ETCD_WITH_GO = System(
     "etcd, Go client", Program(ports_per_node=2), folder="etcd", is_own_client=True
@@ -99,7 +96,6 @@ ETCD = System(
     client=(*PYTHON, "benchmarks.peers.clients"),
     folder="etcd",
     max_in_flight=64,
-    needs_data=True,
 )
 ETCD_WITH_PYTHON = replace(ETCD, title="etcd, Python client")
 

@@ -1,4 +1,4 @@
-"""The command line tool `raftify-cli`. `monitoring/addon.py` says how an add-on extends it.
+"""The command line tool `raftify-cli`.
 
 main.py                 the program, and its exit codes
 options.py              adds a command, and the arguments that the commands share

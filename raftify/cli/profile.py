@@ -46,8 +46,6 @@ _DEFAULT_PROFILE: Final = "raftify/profile.toml"
 #: Matches an argument that is certainly an address, and no name: it has a port or a comma, or it is
 #: an IP address.
 _ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?|[\w.-]+,[^=/]+|(\d+(\.\d+){3}|\[[\w:.]+\])(,.*)?")
-#: Matches the argument after the name in a command of the add-on: JSON, or "-" for standard input.
-_JSON_ARGUMENTS: Final = re.compile(r"\s*\{|-$")
 
 
 def _read_profile() -> dict[str, Any]:
@@ -92,9 +90,8 @@ class ProfileParser(argparse.ArgumentParser):
     """The parser of the program and of each command. It applies the defaults of this module.
 
     A command describes itself with `set_defaults`. Only a command with `has_connection` gets
-    defaults, and only one with `single_address` gets a default address. `name_kind` marks a
-    command whose arguments after ADDR can look like addresses, and says what they name, such as
-    "a member". `instead_of_names` has the options with which such a command needs no name.
+    defaults, and only one with `single_address` gets a default address. `name_kind` marks a command
+    whose arguments after ADDR can look like addresses, and says what they name, such as "a member".
     """
 
     def __init__(self, **options: Any) -> None:
@@ -187,8 +184,6 @@ class ProfileParser(argparse.ArgumentParser):
             is_separated = "--" in rest[: len(rest) - len(following)]
             if is_separated or not is_list:
                 return False
-        elif options := self.get_default("instead_of_names"):
-            return not any(each.partition("=")[0] in options for each in args)
         advice = f"If it is {name_kind}, put ADDR and `--` before it, as in `ADDR -- {first}`"
         if following:
             advice += ". If it is ADDR, put `--` after it"
@@ -201,21 +196,16 @@ class ProfileParser(argparse.ArgumentParser):
 
         `args` starts at the first positional argument. That argument is ADDR if it looks like an
         address, or if the command has no other positional argument. A word such as "b" is ADDR if
-        another positional argument follows, other than `_JSON_ARGUMENTS`. A number,
-        `ID=HOST:PORT`, `MODULE:NAME` and a path for the next parameter are not ADDR.
+        another positional argument follows. A number, `ID=HOST:PORT` and a path for the next
+        parameter are not ADDR.
         """
         # The positional arguments of the command after ADDR.
         others = self._get_positional_actions()[1:]
         if not args or not others or _ADDRESSES.fullmatch(args[0]):
             return bool(args)
-        if ":" in args[0] and str(others[0].metavar).startswith("MODULE:"):
-            return False
         following = args[1:][self._first_positional(args[1:]) :]
-        is_followed = bool(following) and not _JSON_ARGUMENTS.match(following[0])
-        if is_followed and self.get_default("or_path"):  # ADDR can be a path there
-            return True
         is_path = "/" in args[0] and ":" not in args[0] and others[0].type is Path
-        if not is_followed or is_path or args[0].isdecimal() or "=" in args[0]:
+        if not following or is_path or args[0].isdecimal() or "=" in args[0]:
             return False
         # A list of names follows ADDR, so the word can belong to either. After a wrong guess,
         # `member remove a b` or `member change a b` would remove the machine a.

@@ -9,7 +9,6 @@
     payloads.py       checks the data of a call before it is sent
     spread_reads.py   sends linearizable reads to a random member
     stale_reads.py    sends a stale query to any member that can answer it
-crash_guard.py    keeps a query of an add-on that may have stopped one member away from the others
 
 `Raft` uses `session.py`, `membership.py`, `admin.py` and `payloads.py`, too.
 """

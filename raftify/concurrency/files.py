@@ -158,8 +158,6 @@ class OpenFiles:
     def __init__(self, *paths: Path) -> None:
         #: The status of each file when it was last found unchanged.
         self._known = {path: path.stat() for path in paths}
-        #: No other file of the same disk has these numbers while the files are open.
-        self.inodes = tuple(status.st_ino for status in self._known.values())
 
     def find_change(self) -> str:
         """Describe the first change, or return "". Any thread can call it. It may block."""

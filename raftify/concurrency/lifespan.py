@@ -6,8 +6,7 @@ server would continue. Most programs should exit instead, so that a service mana
 
 So `run_in_background` enters the node in a separate task, and stops it when the lifespan ends. An
 error of the start reaches the caller. A later failure, also one during the stop, is logged and does
-not reach the caller. With `exit_on_failure`, the process then ends at once with status 1, without
-cleanup. Otherwise the lifespan and the server continue, but the node is not started again.
+not reach the caller. The process then ends at once with status 1, without cleanup.
 
 A web server can run the application in several workers, but only one process can open the directory
 of a node. `in_several_workers` adds the remedy to the error of the others.
@@ -30,9 +29,7 @@ from raftify.errors import StorageLocked
 
 
 @asynccontextmanager
-async def run_in_background(
-    node: AbstractAsyncContextManager[object], *, exit_on_failure: bool
-) -> AsyncIterator[None]:
+async def run_in_background(node: AbstractAsyncContextManager[object]) -> AsyncIterator[None]:
     """Enter `node` in a separate task, so that its failure does not cancel the caller's block.
 
     The block begins when the node has started. The node stops when the block ends.
@@ -47,10 +44,8 @@ async def run_in_background(
         except Exception:
             if not started.done():
                 raise
-            action = "exits" if exit_on_failure else "continues without it"
-            logging.getLogger("raftify").exception("the node failed; the process %s", action)
-            if exit_on_failure:
-                _exit_process()
+            logging.getLogger("raftify").exception("the node failed; the process exits")
+            _exit_process()
 
     task = asyncio.create_task(run(), name="raftify-lifespan")
     try:
@@ -63,19 +58,15 @@ async def run_in_background(
         await asyncio.wait([task])
 
 
-def in_several_workers(error: StorageLocked, *, server: str, client: str) -> StorageLocked:
+def in_several_workers(error: StorageLocked) -> StorageLocked:
     """Return `error` with advice for a program that starts its node in each of its workers.
 
     A process cannot know whether it is such a worker, so the message has both remedies.
-
-    Args:
-        server: the command that runs the node in a separate process.
-        client: the call with which a worker uses that node.
     """
     return StorageLocked(
         f"{error}. But do neither if both processes are workers of a web server or of a task "
-        f"queue. Workers cannot share a node: run it separately with `{server}`, and use "
-        f"`{client}` in each worker"
+        "queue. Workers cannot share a node: run it separately with `raftify-cli serve "
+        "MODULE:CLASS`, and use `create_client` in each worker"
     )
 
 

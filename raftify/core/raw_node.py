@@ -449,12 +449,6 @@ class RawNode:
         """Report that all entries up to index `applied` are applied."""
         self.raft.commit_apply(applied)
 
-    @_stop_on_failure
-    def resume_applied(self, applied: int) -> None:
-        """Like `RaftConfig.applied`, for an index that is known later, before the first Ready."""
-        self.raft.raft_log.resume_applied(applied, may_exceed_log=False)
-        self._queue.delivered = applied
-
     # -- the current state ------------------------------------------------------------------
 
     @property

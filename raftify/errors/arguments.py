@@ -154,7 +154,7 @@ def short_repr(value: object) -> str:
     return f"{value!r:.60}"
 
 
-def require_extra(extra: str, package: str, user: str, distribution: str = "raftify-py") -> None:
+def require_extra(extra: str, package: str, user: str) -> None:
     """Raise ConfigError with the install command if `package`, which `user` needs, is missing."""
     if find_spec(package) is None:
-        raise ConfigError(f"{user} needs {package}: pip install '{distribution}[{extra}]'")
+        raise ConfigError(f"{user} needs {package}: pip install 'raftify-py[{extra}]'")

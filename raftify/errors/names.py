@@ -7,7 +7,7 @@ from typing import Final
 from raftify import errors
 
 #: The classes by their names. Another subclass is sent as its nearest base class in this table,
-#: because the receiver may not have it. An add-on adds its own classes when it is imported.
+#: because the receiver may not have it.
 ERROR_CLASSES: Final[dict[str, type[errors.RaftifyError]]] = {
     name: kind
     for name, kind in vars(errors).items()

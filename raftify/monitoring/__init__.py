@@ -15,7 +15,6 @@ routes.py           the routes of that port
 export.py           `export_metrics`
 prometheus.py       converts a report to metrics
 
-addon.py            the private class through which an add-on extends these tools and the CLI
 """
 
 from typing import TYPE_CHECKING, Final

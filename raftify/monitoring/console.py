@@ -220,8 +220,7 @@ async def _message_of(poller: ClusterPoller) -> str:
     message = {
         "time": asyncio.get_running_loop().time(),
         "status": status,
-        "lines": [line._asdict() for line in status.further_lines() if line.is_in_console],
-        "releases": [member.release_text() for member in status.members],
+        "lines": [line._asdict() for line in status.further_lines()],
         "events": observed.events(),
         "sample": leader
         and {

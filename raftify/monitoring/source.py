@@ -1,8 +1,8 @@
-"""Finds the `NodeMonitor` of the public objects that run a node.
+"""Finds the `NodeMonitor` of a `Raft`.
 
-`serve_http` and `export_metrics` accept a `Raft` or the node of an add-on, also in its blocking
-form. They use only its monitor, which gives the health and the report of the node to any thread. An
-object without a monitor raises TypeError.
+`serve_http` and `export_metrics` accept a `Raft`, also in its blocking form. They use only its
+monitor, which gives the health and the report of the node to any thread. An object without a
+monitor raises TypeError.
 """
 
 from __future__ import annotations
@@ -14,5 +14,5 @@ def monitor_of(node: object) -> NodeMonitor:
     """Return the monitor of a node, or of its blocking form."""
     monitor = getattr(getattr(node, "__wrapped__", node), "_monitor", None)
     if not isinstance(monitor, NodeMonitor):
-        raise TypeError(f"pass a Raft or another node, not {node!r:.60}")
+        raise TypeError(f"pass a Raft, not {node!r:.60}")
     return monitor

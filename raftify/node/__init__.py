@@ -19,6 +19,4 @@ leader_client.py      finds the leader, and repeats a request until a leader acc
 leader_transfer.py    chooses the target of a transfer, starts it, and waits for the result
 degradation.py        finds the members that are much slower than others
 periodic.py           the loops that call the parts at each tick, and check the log directory
-
-extension.py          the private class through which an add-on takes part in the node
 """

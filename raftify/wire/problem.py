@@ -20,7 +20,7 @@ Seconds = Annotated[float, -1, 4e9]
 class ProblemKind(StrEnum):
     """The subject of a `Problem`. The values appear in the JSON of `raftify-cli status`.
 
-    A later release or an add-on can have further kinds. `Problem.kind` is then a plain `str`.
+    A later release can have further kinds. `Problem.kind` is then a plain `str`.
     """
 
     #: A problem that the program has defined. `Problem.name` says which one.

@@ -9,6 +9,7 @@ from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
+from raftify import errors
 from scripts.docs_site.tasks import GROUPED_CLASSES, by_task
 
 #: A program gets the objects of these classes from a call, so their constructors are private.
@@ -16,9 +17,6 @@ _PRIVATE_CONSTRUCTORS = {
     "Raft", "Session", "NodeAdmin", "ClientAdmin", "LeaderTask", "Wait", "Watch", "LmdbStorage",
     "KeyValueStorage", "LogReader", "Call", "RunContext", "SimulatedCluster", "SimulatedNetwork",
     "SimulatedNode",
-    # the add-on
-    "BackupReader", "Change", "ClusterWatch", "Context", "HeldLock", "Index", "Matches",
-    "RecordedEffect", "Scheduled", "ScheduledEffect", "ScheduledSweep", "Table",
 }  # fmt: skip
 
 
@@ -33,37 +31,29 @@ class Reference:
     def add(self, name: str) -> Path:
         """Write the pages of the module `name`, and return its first page."""
         module = import_module(name)
-        package = name.partition(".")[0]
         # These modules are too large for one page. Each of their names has its own.
-        is_large = name in (package, f"{package}.blocking")
+        is_large = name in ("raftify", "raftify.blocking")
         summary = details = ""
         for member in _public_names(module):
             value = getattr(module, member)
-            home = _errors_module(package, member, value) or self._homes.setdefault(
-                (member, id(value)), name
-            )
+            if getattr(errors, member, None) is value:
+                home = errors.__name__
+            else:
+                home = self._homes.setdefault((member, id(value)), name)
             summary += f"   ~{home}.{member}\n"
             if home == name and is_large:
-                # `Context` and `context` are the same file name on some systems.
-                page = f"{name}.{member}" + ("-function" if member.islower() else "")
-                self._write(page, f"{name}.{member}", _directive(module, member))
+                self._write(f"{name}.{member}", _directive(module, member))
             elif home == name:
                 details += _directive(module, member)
         text = f".. automodule:: {name}\n\n.. currentmodule:: None\n\n"
         text += f".. autosummary::\n   :signatures: none\n\n{summary}{details}"
-        return self._write(name, name, text)
+        return self._write(name, text)
 
-    def _write(self, page: str, title: str, text: str) -> Path:
+    def _write(self, page: str, text: str) -> Path:
         self._directory.mkdir(exist_ok=True)
         path = self._directory / f"{page}.rst"
-        path.write_text(f":orphan:\n\n{title}\n{'=' * len(title)}\n\n{text}", encoding="utf-8")
+        path.write_text(f":orphan:\n\n{page}\n{'=' * len(page)}\n\n{text}", encoding="utf-8")
         return path
-
-
-def _errors_module(package: str, name: str, value: object) -> str | None:
-    """Return the module that describes `value` if it is an exception. The framework comes first."""
-    modules = "raftify.errors", f"{package}.errors"
-    return next((m for m in modules if getattr(import_module(m), name, None) is value), None)
 
 
 def _public_names(module: ModuleType) -> list[str]:

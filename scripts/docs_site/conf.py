@@ -1,4 +1,4 @@
-"""Settings of Sphinx, and its hooks for diagrams, tabs and docstrings."""
+"""Settings of Sphinx, and its hooks for diagrams and docstrings."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ extensions = [
     "sphinx.ext.autosummary",
     "sphinx.ext.napoleon",
     "sphinx_copybutton",
-    "sphinx_inline_tabs",
 ]
 html_theme = "furo"
 html_static_path = ["static"]
@@ -47,8 +46,6 @@ napoleon_numpy_docstring = False  # its pass would undo a correction of `docstri
 napoleon_custom_sections = [("Attributes", "params_style")]
 
 _DIAGRAM = re.compile(r"(?ms)^```mermaid\n(.*?)^```$")
-#: A block after the name of one of the two APIs. A git host shows both blocks with their names.
-_TAB = re.compile(r"(?ms)^\*\*(asyncio|blocking)\*\*\n\n(```.*?^```)$")
 
 
 def _diagram(block: re.Match[str]) -> str:
@@ -63,10 +60,6 @@ def _diagram(block: re.Match[str]) -> str:
 
 def _draw_diagrams(_app: object, _page: str, source: list[str]) -> None:
     source[0] = _DIAGRAM.sub(_diagram, source[0])
-
-
-def _create_tabs(_app: object, _page: str, source: list[str]) -> None:
-    source[0] = _TAB.sub(r"````{tab} \1\n\2\n````", source[0])
 
 
 def _convert_docstring(_app: object, kind: str, name: str, *event: Any) -> None:
@@ -85,17 +78,7 @@ def _repair_signature(*event: Any) -> tuple[str | None, ...]:
     )
 
 
-def _choose_variant(_app: object, page: Any) -> None:
-    """Link a class of the framework in an add-on's signature to its asyncio or blocking variant."""
-    for link in page.findall(lambda node: node.tagname == "pending_xref"):
-        module = link.get("py:module") or ""
-        if module.startswith("raftify_") and link["reftarget"] in ("Raft", "RaftServiceClient"):
-            link["py:module"] = "raftify.blocking" if module.endswith(".blocking") else "raftify"
-
-
 def setup(app: Any) -> None:
     app.connect("source-read", _draw_diagrams)
-    app.connect("source-read", _create_tabs)
-    app.connect("doctree-read", _choose_variant)
     app.connect("autodoc-process-signature", _repair_signature)
     app.connect("autodoc-process-docstring", _convert_docstring, priority=400)  # before napoleon

@@ -11,7 +11,7 @@ from __future__ import annotations
 import argparse
 import inspect
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import MISSING, Field, fields
 from enum import Enum
 from pathlib import Path
@@ -21,7 +21,6 @@ import yaml
 from raftify import Config, RaftConfig, TlsConfig
 from raftify.cli.main import make_parser
 from raftify.cli.options import EPILOG, add_connection
-from raftify.monitoring.addon import load_addon
 from raftify.monitoring.prometheus import METRICS
 
 _ROOT = Path(__file__).resolve().parents[2]
@@ -49,7 +48,7 @@ def _paragraph(text: str) -> str:
     text = " ".join(text.split())
     text = _OPTION.sub(lambda found: f"`{found[1]}`" if found[1] else found[0], text)
     text = re.sub(r"^- ", "`-` ", text)  # it would begin a list
-    return re.sub(r"\b(?:addons/\w+/)?docs/[\w/-]+\.md", r"[](../../\g<0>)", text)
+    return re.sub(r"\bdocs/[\w/-]+\.md", r"[](../../\g<0>)", text)
 
 
 def _definition(term: str, text: str) -> str:
@@ -78,8 +77,6 @@ def _commands(parser: argparse.ArgumentParser) -> Iterator[str]:
     in_usage = positional + [option for option in options if option.required]
     yield f"### {parser.prog.partition(' ')[2]}"
     yield f"```text\n{' '.join([parser.prog, *map(_syntax, in_usage)])}\n```"
-    if parser.prog.split()[1] in load_addon().commands:
-        yield "**This command needs the add-on for replicated objects.**"
     yield from map(_paragraph, (parser.description or "").split("\n\n"))
     # The page itself explains ADDR and the usual exit codes.
     yield from _arguments([a for a in positional + options if a.metavar != "[ADDR]"])
@@ -150,12 +147,12 @@ def _default(field: Field[object]) -> str:
     return f' = "{value}"'
 
 
-def _metrics(metrics: Mapping[str, str]) -> Iterator[str]:
-    yield _table("Metric", {f"raftify_{name}": text for name, text in metrics.items()})
+def _metrics() -> Iterator[str]:
+    yield _table("Metric", {f"raftify_{name}": text for name, text in METRICS.items()})
 
 
-def _alerts(project: Path) -> Iterator[str]:
-    rules = (project / "deploy/monitoring/alerts.yml").read_text(encoding="utf-8")
+def _alerts() -> Iterator[str]:
+    rules = (_ROOT / "deploy/monitoring/alerts.yml").read_text(encoding="utf-8")
     for group in yaml.safe_load(rules)["groups"]:
         for rule in group["rules"]:
             term = f"`{rule['alert']}` ({rule['labels']['severity']}, after {rule['for']})"
@@ -169,8 +166,6 @@ _LISTS: dict[str, Callable[[], Iterator[str]]] = {
     "rare settings": lambda: _settings(Config, rare=True),
     "RaftConfig": lambda: _settings(RaftConfig),
     "TlsConfig": lambda: _settings(TlsConfig),
-    "metrics": lambda: _metrics(METRICS),
-    "alerts": lambda: _alerts(_ROOT),
-    "metrics of the add-on": lambda: _metrics(load_addon().metrics),
-    "alerts of the add-on": lambda: _alerts(_ROOT / "addons/objects"),
+    "metrics": _metrics,
+    "alerts": _alerts,
 }

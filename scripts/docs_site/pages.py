@@ -1,12 +1,10 @@
 """Converts the Markdown of the repository to the input of Sphinx.
 
-- A manual is docs/, or the same folder of an add-on. The site has all manuals.
-- The headings and links of docs/README.md are the navigation. Another README.md of a manual adds
-  the pages of its directory.
-- A linked file or directory outside the manuals becomes a page below repository/.
-- A module that a page of the API reference links to becomes a part of that reference.
+- The headings and links of docs/README.md are the navigation. Another README.md in docs/ adds the
+  pages of its directory.
+- A linked file or directory outside docs/ becomes a page below repository/.
+- A module that docs/reference/api.md links to becomes a part of the API reference.
 - The pages get the lists of `generated.py`.
-- In a copy without addons/, the site lacks the part on the add-on, and links to it become text.
 """
 
 from __future__ import annotations
@@ -27,10 +25,6 @@ _LINK = re.compile(r"(?ms:^ *```.*?^ *```)|`[^`\n]*`|\]\((?!\w+:)([^)#\s]+)")
 #: The files on the page of a directory. A checkout can also contain data and private keys.
 _LISTED = re.compile(r"(\.(json|md|proto|py|service|sh|toml|ya?ml)|Containerfile)$")
 _IMAGES = {".gif", ".jpg", ".png", ".svg"}
-#: The pages that list the public modules, relative to their manual.
-_API_PAGES = ("reference/api.md", "reference.md")
-_ADDON_PART = re.compile(r"(?s)\n## Add-on\n.*")
-_ADDON_LINK = re.compile(r"\[([^]]*)\]\((?:\.\./)*addons/[^)]*\)")
 
 
 class Pages:
@@ -38,15 +32,10 @@ class Pages:
 
     def __init__(self, root: Path, output: Path) -> None:
         self._root, self._docs, self._output = root, root / "docs", output
-        addons = {docs: output / docs.parent.name for docs in sorted(root.glob("addons/*/docs"))}
-        self._has_addon = bool(addons)
-        #: The folder in the site for each manual.
-        self._manuals = {self._docs: output} | addons
-        self._sources = [page for docs in self._manuals for page in sorted(docs.rglob("*.md"))]
-        #: The pages of the modules that each page of the API reference links to.
-        self._modules: dict[Path, list[Path]] = {
-            docs / name: [] for docs in self._manuals for name in _API_PAGES
-        }
+        self._sources = sorted(self._docs.rglob("*.md"))
+        self._api_page = self._docs / "reference/api.md"
+        #: The pages of the modules that `_api_page` links to.
+        self._modules: list[Path] = []
         self._listed = {self._docs / "README.md"}
         self._reference = Reference(output / "api")
         self._problems: list[str] = []
@@ -66,12 +55,9 @@ class Pages:
             for page in sorted(pages - self._listed)
         ]
 
-    def _manual_of(self, source: Path) -> Path | None:
-        return next((docs for docs in self._manuals if source.is_relative_to(docs)), None)
-
     def _target(self, source: Path) -> Path:
-        if manual := self._manual_of(source):
-            path = self._manuals[manual] / source.relative_to(manual)
+        if source.is_relative_to(self._docs):
+            path = self._output / source.relative_to(self._docs)
         else:
             path = self._output / "repository" / source.relative_to(self._root)
         if source.is_dir():
@@ -90,10 +76,7 @@ class Pages:
         if source.suffix != ".md":
             lexer = find_lexer_class_for_filename(source.name)
             return f"{title}``````{lexer.aliases[0] if lexer else 'text'}\n{text}\n``````\n"
-        if not self._has_addon:
-            text = _ADDON_LINK.sub(r"\1", _ADDON_PART.sub("", text))
-        manual = self._manual_of(source)
-        if manual is None:
+        if not source.is_relative_to(self._docs):
             return "---\norphan: true\n---\n" + self._relink(source, text)
         text = insert_lists(text)
         return self._relink(source, text) + self._navigation(source, text)
@@ -107,10 +90,10 @@ class Pages:
         if not (path.exists() and path.is_relative_to(self._root)):
             self._problems.append(f"{source.relative_to(self._root)}: broken link to {link}")
             return link
-        if source in self._modules and path.suffix == ".py":
+        if source == self._api_page and path.suffix == ".py":
             target = self._reference.add(_module_name(path))
-            if target not in self._modules[source]:
-                self._modules[source].append(target)
+            if target not in self._modules:
+                self._modules.append(target)
         else:
             target = self._target(path)
             if path not in self._sources:
@@ -118,8 +101,8 @@ class Pages:
         return os.path.relpath(target, self._target(source).parent)
 
     def _navigation(self, source: Path, text: str) -> str:
-        if source in self._modules:
-            return self._toctree("", self._modules[source])
+        if source == self._api_page:
+            return self._toctree("", self._modules)
         if source == self._docs / "README.md":
             sections = re.findall(r"(?ms)^## (.*?)$(.*?)(?=^## |\Z)", text)
             return "".join(self._section(source, name, body, self._root) for name, body in sections)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from pathlib import Path
 
 from grafana_foundation_sdk.builders import dashboard, prometheus, stat, timeseries
@@ -15,7 +14,6 @@ from grafana_foundation_sdk.models.dashboard import VariableRefresh
 FILE = Path(__file__).resolve().parents[2] / "deploy/monitoring/dashboard.json"
 SOURCE = DataSourceRef(type_val="prometheus", uid="${datasource}")
 #: Title, unit and query. `{}` stands for the selected job, and `[]` for the interval of a rate.
-Panels = Sequence[tuple[str, str, str]]
 NUMBERS = [
     ("Has a leader", "bool_yes_no", "max(raftify_has_leader{})"),
     ("Ready nodes", "none", "sum(raftify_caught_up{})"),
@@ -83,16 +81,16 @@ def target(query: str) -> prometheus.Dataquery:
     )
 
 
-def generate(name: str = "raftify", numbers: Panels = NUMBERS, plots: Panels = PLOTS) -> str:
+def generate() -> str:
     job = dashboard.QueryVariable("job").label("Job").query("label_values(raftify_running, job)")
-    board = dashboard.Dashboard(name).uid(name).refresh("30s").time("now-1h", "now")
+    board = dashboard.Dashboard("raftify").uid("raftify").refresh("30s").time("now-1h", "now")
     board.with_variable(
         dashboard.DatasourceVariable("datasource").label("Data source").type("prometheus")
     )
     board.with_variable(job.datasource(SOURCE).refresh(VariableRefresh.ON_TIME_RANGE_CHANGED))
-    for number, (title, unit, query) in enumerate([*numbers, *plots], 1):
+    for number, (title, unit, query) in enumerate([*NUMBERS, *PLOTS], 1):
         panel: stat.Panel | timeseries.Panel
-        if number <= len(numbers):
+        if number <= len(NUMBERS):
             panel = stat.Panel().span(4).height(4).with_target(target(query).instant())
             panel.color_mode(BigValueColorMode.NONE).reduce_options(
                 ReduceDataOptions().calcs(["last"])

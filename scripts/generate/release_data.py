@@ -2,7 +2,7 @@
 
 Usage: python -m scripts.generate.release_data
 
-The archive has these files for each program. An existing archive is never replaced.
+The archive has these files. An existing archive is never replaced.
 
     crashed/       a copy of the running node's directory: a snapshot, and entries in the tail file
     stopped/       the directory after a clean stop
@@ -19,7 +19,7 @@ import json
 import shutil
 import sys
 import tarfile
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -30,23 +30,23 @@ import time_machine
 
 from raftify import Raft, RaftServiceClient, create_client
 from raftify.version import VERSION
-from tests.compatibility.programs import MTIME_NS, RELEASES, WRITTEN, Words, node_options
+from tests.compatibility.programs import RELEASES, WRITTEN, Words, node_options
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 
 
 @contextmanager
-def last_call_saved(owner: type, method: str, file: Path) -> Iterator[None]:
-    """Save the last call of `method` on the objects of the class `owner`."""
-    original = getattr(owner, method)
+def last_proposal_saved(file: Path) -> Iterator[None]:
+    """Save the last call of `RaftServiceClient.propose`."""
+    original = RaftServiceClient.propose
 
-    async def call(client: object, data: bytes, **options: Any) -> bytes:
+    async def call(client: RaftServiceClient, data: bytes, **options: Any) -> bytes:
         response: bytes = await original(client, data, **options)
-        saved = {"method": method, "request": data.hex(), "response": response.hex()}
+        saved = {"method": "propose", "request": data.hex(), "response": response.hex()}
         file.write_text(json.dumps(saved))  # noqa: ASYNC240 - a few bytes
         return response
 
-    with patch.object(owner, method, call):
+    with patch.object(RaftServiceClient, "propose", call):
         yield
 
 
@@ -58,7 +58,7 @@ async def fill_machine(raft: Raft, address: str, call: Path) -> None:
     await raft.change_config(remove=[2])
     await raft.admin.block_machines(["late"])
     await raft.propose(b"bob")
-    with last_call_saved(RaftServiceClient, "propose", call):
+    with last_proposal_saved(call):
         async with create_client(address) as client:
             await client.session().propose(b"eve")
 
@@ -72,8 +72,8 @@ async def save_running_node(address: str, directory: Path) -> None:
         (directory / "report.json").write_text(json.dumps((await client.admin.inspect()).as_dict()))
 
 
-async def write_machine(top: Path) -> None:
-    address, directory = free_address(), top / "machine"
+async def write_machine(directory: Path) -> None:
+    address = free_address()
     async with Raft.open(Words(), **node_options(address, directory / "stopped")) as raft:
         await raft.ready(timeout=60)
         await fill_machine(raft, address, directory / "call.json")
@@ -88,22 +88,20 @@ def pack(directory: Path) -> bytes:
             if path.is_file() and not path.name.lower().endswith("lock"):
                 member = tarfile.TarInfo(path.relative_to(directory).as_posix())
                 member.size = path.stat().st_size
-                member.pax_headers = {MTIME_NS: str(path.stat().st_mtime_ns)}
                 tar.addfile(member, io.BytesIO(path.read_bytes()))
     return packed.getvalue()
 
 
-def write_archive(releases: Path, write: Callable[[Path], Coroutine[None, None, None]]) -> None:
-    """Pack the folders of the programs, which `write` creates in its argument."""
-    archive = releases / f"{VERSION}.tar.xz"
+def main() -> None:
+    archive = RELEASES / f"{VERSION}.tar.xz"
     if archive.exists():
         sys.exit(f"{archive} exists. Users can have such data, so it must stay as it is")
     host = patch("socket.gethostname", return_value="host")  # a lock stores it
     with TemporaryDirectory() as temporary, time_machine.travel(WRITTEN), host:
-        asyncio.run(write(Path(temporary)))
-        releases.mkdir(exist_ok=True)
+        asyncio.run(write_machine(Path(temporary)))
+        RELEASES.mkdir(exist_ok=True)
         archive.write_bytes(pack(Path(temporary)))
 
 
 if __name__ == "__main__":
-    write_archive(RELEASES, write_machine)
+    main()

@@ -3,9 +3,9 @@
     python -m scripts.mutation.hunt RUN SEED ...
     python -m scripts.mutation.hunt test ID
 
-RUN is the module of a kind of fault run. Prints one line of JSON for each seed: null if it has
-passed, and otherwise a description of the failure, which is the last line. ID selects a test of
-pytest. All its cases together get one such line.
+RUN is a kind of fault run. Prints one line of JSON for each seed: null if it has passed, and
+otherwise a description of the failure, which is the last line. ID selects a test of pytest. All its
+cases together get one such line.
 """
 
 from __future__ import annotations
@@ -34,8 +34,6 @@ _SEED_SECONDS = 120
 _CODE_ERRORS = (AttributeError, ImportError, LookupError, NameError, TypeError, ValueError)
 #: An assertion that fails in these packages is no check of a test.
 _NO_CHECKS = ("raftify", "tests.support.plugins.")
-#: The test tools of the framework and of an add-on.
-_TEST_TOOLS = re.compile(r"raftify\w*\.testing\.")
 
 
 def main(run: str, seeds: Iterable[int]) -> None:
@@ -100,12 +98,12 @@ class _FirstFailure:
 def is_assertion(error: BaseException) -> bool:
     """Return True if a check of a test has raised `error`: `assert`, or `pytest.raises`.
 
-    An `assert` in a package is no such check, unless it is in its test tools. The plugins of the
+    An `assert` in the package is no such check, unless it is in its test tools. The plugins of the
     tests raise the same exception as `pytest.raises`, for example at a time limit.
     """
     modules = (frame.f_globals["__name__"] for frame, _ in traceback.walk_tb(error.__traceback__))
     *_, source = (name for name in modules if not name.startswith("_pytest."))
-    is_check = bool(_TEST_TOOLS.match(source)) or not source.startswith(_NO_CHECKS)
+    is_check = source.startswith("raftify.testing.") or not source.startswith(_NO_CHECKS)
     return is_check and isinstance(error, AssertionError | pytest.fail.Exception)
 
 

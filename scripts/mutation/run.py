@@ -28,10 +28,10 @@ from random import Random
 from typing import Any
 
 from scripts.mutation import table
-from scripts.mutation.table import FRAMEWORK, ROOT, Distribution, Fault, InvalidFault
+from scripts.mutation.table import PACKAGE, ROOT, Fault, InvalidFault
 from tests.support.arguments import count
 
-#: The runs and the tests of a distribution need these folders beside its package.
+#: The runs and the tests need these folders beside the package.
 _COPIED = ("scripts/mutation", "tests", "examples")
 
 
@@ -46,17 +46,15 @@ class Search:
         last_seed: the search for a new seed ends with this one.
     """
 
-    def __init__(self, folder: Path, distributions: Sequence[Distribution], last_seed: int) -> None:
-        self._distributions = distributions
+    def __init__(self, folder: Path, last_seed: int) -> None:
         self._last_seed = last_seed
-        self._recorded = [run for each in distributions for run in each.recorded_seeds()]
+        self._recorded = table.recorded_seeds()
         self._passing: set[tuple[str, object]] = set()
         self._table_lock = threading.Lock()
         self._unmodified = folder / "unmodified"
         ignore = shutil.ignore_patterns("__pycache__")
-        for each in distributions:
-            for path in (each.package, *(each.folder / name for name in _COPIED)):
-                shutil.copytree(ROOT / path, self._unmodified / path, ignore=ignore)
+        for path in (PACKAGE, *_COPIED):
+            shutil.copytree(ROOT / path, self._unmodified / path, ignore=ignore)
         shutil.copy(ROOT / "pyproject.toml", self._unmodified)  # the settings of pytest
 
     def finds(self, fault: Fault) -> bool:
@@ -82,7 +80,7 @@ class Search:
 
     def _try_test(self, fault: Fault, folder: Path, test: str) -> str:
         """Return how `test` fails in `folder`, or raise NotFound."""
-        (failure,) = self._hunt(folder, "test", [fault.distribution.locate(test)])
+        (failure,) = self._hunt(folder, "test", [table.locate(test)])
         if failure is None:
             raise NotFound(f"{test} passes, or is skipped")
         self._check_cause(fault, failure, "test", failure["test"])
@@ -96,12 +94,11 @@ class Search:
         # The seeds of other faults come before new ones, because they add no time to CI.
         others = [seed for run, seed in self._recorded if run == fault.run]
         seeds = [*dict.fromkeys([fault.seed, *others, *range(1, self._last_seed + 1)])]
-        module = fault.distribution.kinds[fault.run]
-        *passed, failure = self._hunt(folder, module, seeds)
+        *passed, failure = self._hunt(folder, fault.run, seeds)
         if failure is None:
             raise NotFound(f"{len(seeds)} seeds of the {fault.run} run pass")
         seed = seeds[len(passed)]
-        self._check_cause(fault, failure, module, seed)
+        self._check_cause(fault, failure, fault.run, seed)
         where = f"{fault.run} seed {seed}"
         if seed != fault.seed:
             where += f" (recorded instead of {fault.seed})"
@@ -121,13 +118,12 @@ class Search:
 
     def _hunt(self, folder: Path, run: str, cases: Sequence[object]) -> list[dict[str, Any] | None]:
         """Return the results of `hunt` in `folder`. They end with the first failure."""
-        # They must precede the installed packages, which do not contain the fault.
-        paths = os.pathsep.join(str(folder / each.folder) for each in self._distributions)
         try:
             output = subprocess.run(
                 [sys.executable, "-m", "scripts.mutation.hunt", run, *map(str, cases)],
                 cwd=folder,
-                env={**os.environ, "PYTHONPATH": paths, "PYTHONDONTWRITEBYTECODE": ""},
+                # The copy must precede the installed package, which does not contain the fault.
+                env={**os.environ, "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": ""},
                 capture_output=True,
                 check=True,
             ).stdout
@@ -136,31 +132,29 @@ class Search:
         return [json.loads(line) for line in output.splitlines()]
 
 
-def _parse(distributions: Sequence[Distribution]) -> argparse.Namespace:
+def _parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     add = parser.add_argument
     add("words", metavar="WORD", nargs="*", help="only faults with this text in their name or file")
-    parts = sorted({part for each in distributions for part in each.tables})
-    add("--part", action="append", choices=parts, help="only the faults of this table")
+    add("--part", action="append", choices=table.TABLES, help="only the faults of this table")
     add("--sample", type=count, help="only this number of randomly chosen faults")
     add("--seeds", type=count, default=1000, help="limit for each fault (default: 1000)")
     add("--jobs", type=count, default=min(2, os.cpu_count() or 1))
     return parser.parse_args()
 
 
-def main(distributions: Sequence[Distribution]) -> int:
+def main() -> int:
     """Run the program and return its exit status."""
-    options = _parse(distributions)
+    options = _parse()
     try:
-        faults = [fault for each in distributions for fault in each.load(options.part)]
-        faults = table.chosen(faults, options.words)
+        faults = table.chosen(table.load(options.part), options.words)
         if options.sample:
             faults = Random().sample(faults, min(options.sample, len(faults)))
         with (
             tempfile.TemporaryDirectory(prefix="raftify-mutants-") as folder,
             ThreadPoolExecutor(options.jobs) as pool,
         ):
-            search = Search(Path(folder), distributions, options.seeds)
+            search = Search(Path(folder), options.seeds)
             found = sum(pool.map(search.finds, faults))
     except InvalidFault as error:
         print(error, file=sys.stderr)
@@ -170,4 +164,4 @@ def main(distributions: Sequence[Distribution]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main([FRAMEWORK]))
+    sys.exit(main())

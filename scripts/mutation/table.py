@@ -2,11 +2,8 @@
 
 Each `faults/*.toml` is a part, and has a list `fault`. An item has a `name`, an `origin` (a section
 of the paper or thesis, a rule of raftify, or an issue of a system that had this bug), the `run`
-and the `seed` that find it, a `file`, and the texts `old` and `new`. An optional list `also` has
-more edits. CI runs each of these seeds. A new fault begins with `seed = 1`.
-
-An add-on has its own tables, and a `file` is relative to the package of its table. With
-`in_framework = true`, it is a file of the framework whose fault only a test of the add-on finds.
+and the `seed` that find it, a `file` of the package, and the texts `old` and `new`. An optional
+list `also` has more edits. CI runs each of these seeds. A new fault begins with `seed = 1`.
 
 A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin`, `run` and
 `seed`, it has the first words of its `promise`, and a list of `tests`. Each of them must find it.
@@ -17,16 +14,17 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache
 from pathlib import Path
 from typing import Any
 
-from tests.robustness.simulation.kinds import KINDS
-
 ROOT = Path(__file__).resolve().parents[2]
+PACKAGE = Path("raftify")
+#: The file of each part.
+TABLES = {path.stem: path for path in sorted(ROOT.glob("scripts/mutation/faults/*.toml"))}
 
 
 class InvalidFault(Exception):
@@ -67,7 +65,6 @@ class Fault:
 
     Args:
         origin: the source of the rule that it breaks, or the first words of the promise.
-        distribution: has its table, and its tests or its run.
         part: the name of its table.
         run: the kind of fault run that must find it, as in `make sim`. Empty if it has `tests`.
         seed: the seed of that run which has found it.
@@ -77,7 +74,6 @@ class Fault:
 
     name: str
     origin: str
-    distribution: Distribution
     part: str
     run: str
     seed: int
@@ -128,79 +124,62 @@ class Fault:
 
     def record_seed(self, seed: int) -> None:
         """Replace the seed of this fault in its table."""
-        path = self.distribution.tables[self.part]
-        with_seeds = [each.name for each in self.distribution.load([self.part]) if each.run]
+        path = TABLES[self.part]
+        with_seeds = [each.name for each in load([self.part]) if each.run]
         position = with_seeds.index(self.name)
         text = path.read_text()
         old = [*re.finditer(r"(?m)^seed = \d+", text)][position]
         path.write_text(f"{text[: old.start()]}seed = {seed}{text[old.end() :]}")
 
 
-class Distribution:
-    """The framework or an add-on, with its faults and the tests and runs that find them.
+def load(parts: Sequence[str] | None = None) -> list[Fault]:
+    """Return the faults that are in one of `parts`, or all faults."""
+    return [
+        _fault(part, item)
+        for part, path in TABLES.items()
+        if not parts or part in parts
+        for item in tomllib.loads(path.read_text())["fault"]
+    ]
 
-    Args:
-        package: the folder of its code, from the root. `scripts` and `tests` lie beside it.
-        kinds: the module of each kind of its fault runs.
+
+def _fault(part: str, item: dict[str, Any]) -> Fault:
+    edits = (item, *item.get("also", ()))
+    return Fault(
+        name=item["name"],
+        origin=item["promise" if "promise" in item else "origin"],
+        part=part,
+        run=item.get("run", ""),
+        seed=item["seed"] if "run" in item else 0,
+        edits=tuple(Edit(PACKAGE / each["file"], each["old"], each["new"]) for each in edits),
+        tests=tuple(item.get("tests", ())),
+    )
+
+
+def recorded_seeds() -> list[tuple[str, int]]:
+    """Return each kind of fault run and seed that a fault names."""
+    return sorted({(fault.run, fault.seed) for fault in load() if fault.run})
+
+
+def locate(test: str) -> str:
+    """Return pytest's id of the test function with the name `test`, or of `name[case]`.
+
+    Raises:
+        InvalidFault: there is not exactly one such function.
     """
-
-    def __init__(self, package: str, kinds: Mapping[str, str]) -> None:
-        self.package = Path(package)
-        self.folder = self.package.parent
-        self.kinds = kinds
-        files = (ROOT / self.folder).glob("scripts/mutation/faults/*.toml")
-        #: The file of each part.
-        self.tables = {path.stem: path for path in sorted(files)}
-
-    def load(self, parts: Sequence[str] | None = None) -> list[Fault]:
-        """Return its faults that are in one of `parts`, or all its faults."""
-        return [
-            self._fault(part, item)
-            for part, path in self.tables.items()
-            if not parts or part in parts
-            for item in tomllib.loads(path.read_text())["fault"]
-        ]
-
-    def _fault(self, part: str, item: dict[str, Any]) -> Fault:
-        package = FRAMEWORK.package if item.get("in_framework") else self.package
-        edits = (item, *item.get("also", ()))
-        return Fault(
-            name=item["name"],
-            origin=item["promise" if "promise" in item else "origin"],
-            distribution=self,
-            part=part,
-            run=item.get("run", ""),
-            seed=item["seed"] if "run" in item else 0,
-            edits=tuple(Edit(package / each["file"], each["old"], each["new"]) for each in edits),
-            tests=tuple(item.get("tests", ())),
-        )
-
-    def recorded_seeds(self) -> list[tuple[str, int]]:
-        """Return each kind of fault run and seed that a fault names."""
-        return sorted({(fault.run, fault.seed) for fault in self.load() if fault.run})
-
-    def locate(self, test: str) -> str:
-        """Return pytest's id of the test function with the name `test`, or of `name[case]`.
-
-        Raises:
-            InvalidFault: there is not exactly one such function.
-        """
-        files = self._test_files.get(test.partition("[")[0], [])
-        if len(files) != 1:
-            raise InvalidFault(f"{len(files)} files define {test} instead of one; adjust the name")
-        return f"{files[0]}::{test}"
-
-    @cached_property
-    def _test_files(self) -> dict[str, list[str]]:
-        """The files that define each test function."""
-        files: dict[str, list[str]] = {}
-        for path in (ROOT / self.folder).glob("tests/**/test_*.py"):
-            for name in re.findall(r"def (test_\w+)\(", path.read_text(encoding="utf-8")):
-                files.setdefault(name, []).append(path.relative_to(ROOT).as_posix())
-        return files
+    files = _test_files().get(test.partition("[")[0], [])
+    if len(files) != 1:
+        raise InvalidFault(f"{len(files)} files define {test} instead of one; adjust the name")
+    return f"{files[0]}::{test}"
 
 
-FRAMEWORK = Distribution("raftify", KINDS)
+@cache
+def _test_files() -> dict[str, list[str]]:
+    """Return the files that define each test function."""
+    files: dict[str, list[str]] = {}
+    for path in ROOT.glob("tests/**/test_*.py"):
+        for name in re.findall(r"def (test_\w+)\(", path.read_text(encoding="utf-8")):
+            files.setdefault(name, []).append(path.relative_to(ROOT).as_posix())
+    return files
 
 
 def chosen(faults: Sequence[Fault], words: Sequence[str]) -> list[Fault]:

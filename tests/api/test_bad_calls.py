@@ -72,12 +72,6 @@ async def two_nodes(
         yield (one, two) if leader_id == 1 else (two, one)
 
 
-def check_complete(table: bad_calls.Table, kind: type) -> None:
-    assert {name: sorted(arguments) for name, arguments in table.items()} == {
-        name: sorted(arguments) for name, arguments in public_calls(kind).items()
-    }
-
-
 async def check_table(owner: Any, table: bad_calls.Table) -> list[str]:
     return [
         problem
@@ -98,7 +92,9 @@ async def check_table(owner: Any, table: bad_calls.Table) -> list[str]:
     ],
 )
 def test_the_table_lists_all_calls_and_arguments(kind: type, table: bad_calls.Table) -> None:
-    check_complete(table, kind)
+    assert {name: sorted(arguments) for name, arguments in table.items()} == {
+        name: sorted(arguments) for name, arguments in public_calls(kind).items()
+    }
 
 
 @pytest.mark.slow
@@ -161,23 +157,6 @@ def error_for(call: str, bad: object) -> type[Exception]:
     return ConfigError if is_timeout or is_address else TypeError
 
 
-async def check_expressions(
-    calls: list[str], instance: object, expected: Callable[[str, object], Any], **names: object
-) -> None:
-    """Each call must raise `expected(call, bad)` for each `bad`. One of them is `instance`."""
-
-    async def run(call: str, bad: object) -> None:
-        tools = {"serve_http": serve_http, "export_metrics": export_metrics}
-        result = eval(call, {**tools, **names, "bad": bad})
-        if inspect.isawaitable(result):
-            await result
-
-    for call in calls:
-        for bad in (object(), "text", -1, float("nan"), [None], instance):
-            with pytest.raises(expected(call, bad)):
-                await run(call, bad)
-
-
 @pytest.mark.real
 async def test_sessions_and_monitoring(node: LocalNode) -> None:
     calls = [
@@ -189,7 +168,17 @@ async def test_sessions_and_monitoring(node: LocalNode) -> None:
         "export_metrics(bad)",
         "export_metrics(raft, bad).__enter__()",
     ]
-    await check_expressions(calls, Tally(), error_for, raft=node.raft)
+
+    async def run(call: str, bad: object) -> None:
+        tools = {"serve_http": serve_http, "export_metrics": export_metrics}
+        result = eval(call, {**tools, "raft": node.raft, "bad": bad})
+        if inspect.isawaitable(result):
+            await result
+
+    for call in calls:
+        for bad in (object(), "text", -1, float("nan"), [None], Tally()):
+            with pytest.raises(error_for(call, bad)):
+                await run(call, bad)
 
 
 INVALID: list[Any] = [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import pkgutil
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from fnmatch import fnmatchcase
 from importlib import import_module
 from typing import Any, Final
@@ -103,24 +103,15 @@ def public_callables(package: str) -> Iterator[tuple[str, Callable[..., Any]]]:
             yield name, found
 
 
-def calls_without_a_reason(packages: Iterable[str], reasons: Iterable[str]) -> set[str]:
-    """Return the public calls that have parameters, and match no pattern of `reasons`."""
-    return {
+def test_every_public_call_has_a_row_or_a_reason() -> None:
+    without_a_reason = {
         name
-        for package in packages
+        for package in PACKAGES
         for name, function in public_callables(package)
-        if not any(fnmatchcase(name, pattern) for pattern in reasons)
+        if not any(fnmatchcase(name, pattern) for pattern in REASONS)
         and inspect.signature(function).parameters.keys() - {"self"}
     }
-
-
-def unused_reasons(packages: Iterable[str], reasons: Iterable[str]) -> list[str]:
-    names = {name for package in packages for name, _ in public_callables(package)}
-    return [each for each in reasons if not any(fnmatchcase(name, each) for name in names)]
-
-
-def test_every_public_call_has_a_row_or_a_reason() -> None:
-    assert calls_without_a_reason(PACKAGES, REASONS) - ROWS == set()
+    assert without_a_reason - ROWS == set()
 
 
 @pytest.mark.slow
@@ -139,7 +130,8 @@ def test_all_packages_with_public_names_are_listed() -> None:
 
 
 def test_all_reasons_are_used() -> None:
-    assert unused_reasons(PACKAGES, REASONS) == []
+    names = {name for package in PACKAGES for name, _ in public_callables(package)}
+    assert not [each for each in REASONS if not any(fnmatchcase(name, each) for name in names)]
 
 
 def test_all_kinds_of_calls_are_found() -> None:

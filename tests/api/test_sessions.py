@@ -98,31 +98,24 @@ async def test_snapshots_contain_the_sessions(cluster: SimulatedCluster) -> None
     assert (tally(late).restored, tally(late).counts.total()) == (1, 2)
 
 
-async def stamp_error(cluster: SimulatedCluster, node: SimulatedNode, error: float) -> float:
-    """Propose an entry while the clock of `node` has `error`. Return the error of its stamp."""
-    vars(node.runtime)["wall_clock_offset"] = error
-    await node.raft.session().propose(b"a")
-    return node.runtime._runner.sessions._time / 1e6 - WALL_CLOCK_START - cluster.now
-
-
-@simulated(1)
-async def test_the_time_of_the_log_follows_a_large_step_back_but_no_unset_clock(
-    cluster: SimulatedCluster,
+@pytest.mark.parametrize("clock", ["right", "stopped", "unset", "going back"])
+@simulated()
+async def test_the_ids_of_sessions_are_unique_with_any_wall_clock(
+    cluster: SimulatedCluster, clock: str
 ) -> None:
-    node = await cluster.leader()
-    assert await stamp_error(cluster, node, 3e8) == pytest.approx(3e8, abs=1)
-    for error in (0, -30, -WALL_CLOCK_START):
-        assert await stamp_error(cluster, node, error) == pytest.approx(0, abs=1)
-
-
-@simulated(3)
-async def test_a_majority_overrules_a_wrong_clock_in_the_time_of_the_log(
-    cluster: SimulatedCluster,
-) -> None:
-    leader = await cluster.leader()
-    await cluster.until(lambda: leader.runtime.context.majority_clock() is not None)
-    for error in (3e8, -3600):
-        assert await stamp_error(cluster, leader, error) == pytest.approx(0, abs=1)
+    clocks = {
+        "right": lambda: WALL_CLOCK_START + cluster.now,
+        "stopped": lambda: WALL_CLOCK_START,
+        "unset": lambda: 0.0,
+        "going back": lambda: WALL_CLOCK_START - 3600 * cluster.now,
+    }
+    ids = list[bytes]()
+    for _ in range(3):
+        leader = await cluster.leader()
+        object.__setattr__(leader.runtime.context, "wall_clock", clocks[clock])
+        ids += await leader.raft.propose_many([WithHeader(OPEN_ENTRY)] * 10)
+        await leader.raft.admin.transfer_leader((await follower(cluster)).id)
+    assert len(set(ids)) == 30
 
 
 @simulated(1, tick_interval=1)
@@ -186,7 +179,7 @@ async def test_limits_and_invalid_headers(
         await node.raft.propose(request(ids[0], 0))
     with pytest.raises(RejectEntry):
         await node.raft.propose(WithHeader(SESSION_PREFIX + b"short"))
-    forged_time = SESSION_PREFIX + b"\xff" * 17 + sessions.CLOCK_ENTRY[25:]
+    forged_time = SESSION_PREFIX + b"\xff" * 16 + sessions.CLOCK_ENTRY[24:]
     await node.raft.propose_many([WithHeader(forged_time)] * 2, return_exceptions=True)
     assert await node.raft.propose(request(ids[-1], 1 << 63, 1 << 63)) == b"a:1"
 
@@ -209,7 +202,9 @@ async def test_a_snapshot_can_begin_with_any_bytes(cluster: SimulatedCluster) ->
 
 
 @simulated(1, invariants=False)  # the results of stored entries are not known
-async def test_a_persistent_state_machine_gets_no_duplicate(cluster: SimulatedCluster) -> None:
+async def test_a_state_machine_with_applied_index_gets_no_duplicate(
+    cluster: SimulatedCluster,
+) -> None:
     node = await cluster.leader()
     session = await node.raft.propose(WithHeader(OPEN_ENTRY))
     await node.raft.propose(request(session, 0))
@@ -217,7 +212,7 @@ async def test_a_persistent_state_machine_gets_no_duplicate(cluster: SimulatedCl
     await node.raft.propose(request(session, 1))
     stored = node.machine.entry_index
     await node.stop()
-    cluster.make_machine = type("Persistent", (Tally,), {"applied_index": lambda _: stored})
+    cluster.make_machine = type("Stored", (Tally,), {"applied_index": lambda _: stored})
     node.start()
     assert await node.raft.propose(request(session, 0)) == b"a:1"
     with pytest.raises(OutcomeUnknown, match="no longer stored"):

@@ -15,8 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from queue import SimpleQueue
-from types import ModuleType
-from typing import Any, Self, assert_type
+from typing import Any, Self, assert_type, get_args
 
 import pytest
 
@@ -84,40 +83,28 @@ def ctrl_c(*_: object) -> None:
     signal.raise_signal(signal.SIGINT)
 
 
-def check_stub(api: ModuleType) -> None:
-    text = blocking_stub.stub_of(api).read_text()
-    assert text == blocking_stub.generate(api), "run `make generate`"
-
-
 @pytest.mark.slow
 def test_the_stub_is_current() -> None:
-    check_stub(blocking)
-
-
-def check_forms(package: ModuleType, api: ModuleType, but: str) -> None:
-    """`but` is the class of a watch, whose blocking form is a generator."""
-    for name in {*package.__all__} - {but}:
-        kind = getattr(package, name)
-        if inspect.getmembers(kind, inspect.iscoroutinefunction) and not inspect.isabstract(kind):
-            assert FORMS[kind] is getattr(api, name)
+    text = blocking_stub.FILE.read_text()
+    assert text == blocking_stub.generate(), "run `make generate`"
 
 
 def test_each_public_class_with_coroutines_has_a_blocking_form() -> None:
-    check_forms(raftify, blocking, but="Watch")
+    """The blocking form of `Watch` is a generator."""
+    for name in {*raftify.__all__} - {"Watch"}:
+        kind = getattr(raftify, name)
+        if inspect.getmembers(kind, inspect.iscoroutinefunction) and not inspect.isabstract(kind):
+            assert FORMS[kind] is getattr(blocking, name)
 
 
-def checked_help(api: ModuleType) -> str:
-    """Return the help of all names of `api`, which must have no words of the asyncio API."""
-    text = " ".join(pydoc.plain(pydoc.render_doc(getattr(api, n))) for n in api.__all__)
+def test_help_describes_the_blocking_form() -> None:
+    """The help has no words of the asyncio API."""
+    text = " ".join(pydoc.plain(pydoc.render_doc(getattr(blocking, n))) for n in blocking.__all__)
     text = re.sub(r"[\s|]+", " ", text)
     assert "ready(self, *, timeout:" in text
     wrong = r"await |async |Async|asyncio\.run|one event loop|block is cancelled"
     assert re.findall(f"(?:{wrong}).{{30}}", text) == []
-    return text
-
-
-def test_help_describes_the_blocking_form() -> None:
-    assert "with Raft.open(" in checked_help(blocking)
+    assert "with Raft.open(" in text
 
 
 async def test_a_node_works_in_a_thread_with_a_running_loop(raft: blocking.Raft[Inverse]) -> None:
@@ -315,3 +302,7 @@ def test_typed_entries_and_queries_return_values(options: dict[str, Any]) -> Non
         assert raft.query(GetTotal()) == Total(0)
         last = raft.admin.inspect(decoder=Add | Reset).last_entries[-1]
         assert last.text == str(Reset())
+
+
+def test_a_class_takes_a_type_argument_at_run_time() -> None:
+    assert get_args(blocking.Raft[Inverse]) == (Inverse,)

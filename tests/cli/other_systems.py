@@ -26,7 +26,7 @@ _MISSING = {
         "os": "fsync|fdatasync|posix_fa.*|POSIX_FADV.*|memfd_create|pidfd_open|pipe2",
         "select": "epoll",
         "socket": "SOCK_NONBLOCK|SOCK_CLOEXEC|TCP_INFO|TCP_KEEPIDLE",
-        "time": "CLOCK_BOOTTIME|pthread_getcpuclockid",
+        "time": "pthread_getcpuclockid",
     },
     "win32": {
         **dict.fromkeys(("fcntl", "grp", "pwd", "resource", "termios", "uvloop"), "*"),

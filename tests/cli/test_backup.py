@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import errno
 import gzip
 import io
 import itertools
@@ -42,7 +43,6 @@ from raftify.storage.key_value.interface import Backend
 from raftify.transport.interface import BackupWriter
 from raftify.wire.records import BackupChunk
 from tests.cli.log_directories import SQLITE, sample
-from tests.support.storage.lmdb_layout import flip_at
 
 Capture = pytest.CaptureFixture[str]
 
@@ -524,6 +524,21 @@ def test_verify_checks_a_data_directory(file: Path, damaged: str, capsys: Captur
     assert main(["verify", str(directory)]) == 0
     assert capsys.readouterr().out == f"{directory} is valid\n"
     [path] = directory.glob(damaged)
-    flip_at(path, min(16, path.stat().st_size - 1))
+    data = bytearray(path.read_bytes())
+    data[min(16, len(data) - 1)] ^= 1
+    path.write_bytes(data)
     assert main(["verify", str(directory)]) == 1
     assert path.name in capsys.readouterr().err
+
+
+def test_verify_warns_of_a_stale_backup(tmp_path: Path, capsys: Capture) -> None:
+    for stale_from in (0, 6):
+        (file := tmp_path / "backup").write_bytes(sample(stale_from=stale_from))
+        assert main(["verify", str(file)]) == 0
+        assert ("--stale" in capsys.readouterr().out) == bool(stale_from)
+
+
+def test_verify_names_a_file_that_it_cannot_read(file: Path, capsys: Capture) -> None:
+    with patch.object(Path, "open", side_effect=PermissionError(errno.EACCES, "denied")):
+        assert main(["verify", str(file)]) == 2
+    assert str(file) in capsys.readouterr().err

@@ -24,12 +24,11 @@ MACHINE = "tests.support.machines:Tally"
 
 def test_all_metrics_are_printed() -> None:
     problem, output = {"kind": "disk", "text": "slow disk", "seconds": 1}, io.StringIO()
-    counts = {f"long/name/{'x' * 100}": 4711, "unused": 0}
-    metrics = report(1, peers=progress(2), problems=[problem], counts=counts)
+    metrics = report(1, peers=progress(2), problems=[problem])
     show_metrics(Console(file=output, width=80, color_system=None), metrics)
     text = output.getvalue()
     names = {field.name for field in dataclasses.fields(Metrics)} - {"membership", "peers"}
-    words = *names, "slow disk", "Replication progress", "long/name/x", "4711", "unused"
+    words = *names, "slow disk", "Replication progress"
     assert not [word for word in words if word not in text]
     assert max(map(len, text.splitlines())) <= 80
 
@@ -43,7 +42,7 @@ async def test_metrics_and_state_of_a_running_node(tmp_path: Path, cli: CliProce
         metrics = await cli.run_json("describe", "metrics", leader.address)
         assert (metrics["role"], metrics["term"]) == ("leader", leader.raft.metrics().term)
         assert metrics["membership"]["voters"] == [1, 2]
-        assert list(metrics) == [*(field.name for field in dataclasses.fields(Metrics)), "counts"]
+        assert list(metrics) == [field.name for field in dataclasses.fields(Metrics)]
         assert list(metrics["peers"]) == ["2"]
         code, out, err = await cli.run("describe", "metrics", leader.address)
         assert (code, err) == (EXIT_OK, "")

@@ -91,8 +91,9 @@ def test_each_sync_flushes_the_cache_of_the_drive_on_macos(tmp_path: Path) -> No
     assert {".", "bank", "bank/log.tail", "bank/ORIGIN.new"} <= {*lines}
 
 
-async def start_and_stop_servers_on_windows(tmp_path: Path, served: str) -> None:
-    address, cli = free_address(), "raftify.cli.main"
+@pytest.mark.slow
+async def test_servers_on_windows_start_and_stop(tmp_path: Path) -> None:
+    address, cli, served = free_address(), "raftify.cli.main", "tests.support.machines:Tally"
     serve = ("serve", served, f"--data-dir={tmp_path}", f"--cluster={address}")
     async with (
         module_on("win32", cli, *serve, f"--address={address}") as server,
@@ -102,11 +103,6 @@ async def start_and_stop_servers_on_windows(tmp_path: Path, served: str) -> None
             await read_until(process, text)
             process.send_signal(signal.SIGINT)
             assert await process.wait() == 0
-
-
-@pytest.mark.slow
-async def test_servers_on_windows_start_and_stop(tmp_path: Path) -> None:
-    await start_and_stop_servers_on_windows(tmp_path, "tests.support.machines:Tally")
 
 
 @pytest.mark.slow

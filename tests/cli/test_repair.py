@@ -426,7 +426,7 @@ def test_a_bug_report_has_no_user_data(run: Run) -> None:
         return format_stacks()
 
     problems = [event("state machine", 1, "private"), event("disk", 1, "slow disk")]
-    problems += [event(kind, 1, "private") for kind in ("program", "shape", "of a newer release")]
+    problems += [event(kind, 1, "private") for kind in ("program", "of a newer release")]
     nodes = node(1, events=[event("election", 5)], health={"disk_seconds": 3}, degraded=[HANGING])
     nodes |= node(2, problems=problems, failure="private")
 
@@ -470,3 +470,13 @@ def test_restore_asks_the_members(run: Run, nodes: Nodes, message: str) -> None:
     code, output = run(f"{command} --force", node(1, term=ahead_of_the_clock))
     assert (code, "In a drill, leave them alone" in output) == (0, True)
     assert LogSummary.of(Path("data")).node_term > ahead_of_the_clock
+
+
+def test_a_wait_fails_while_a_node_still_joins(run: Run) -> None:
+    """A script may stop the next machine after the wait."""
+    peers = PEERS | {3: {**PEERS[3], "is_joining": True}}
+    membership = MEMBERS | {"voters": [1, 2], "learners": [3], "peers": peers}
+    nodes = node(1, membership=membership) | node(2, membership=membership)
+    nodes |= node(3, membership=membership)
+    assert run("status a:1 --wait=1", HEALTHY)[0] == run("status a:1", nodes)[0] == 0
+    assert run("status a:1 --wait=1", nodes)[0] == 1

@@ -154,13 +154,17 @@ async def test_an_end_without_a_signal_is_a_failure(
     assert cause in output
 
 
-async def serve_beside_false_libraries(
-    tmp_path: Path, state: str, own_source: str, *, as_module: bool
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("state", "as_module"), [(TALLY, True), (TALLY, False), ("own:Own", False)]
+)
+async def test_files_in_the_current_directory_replace_no_library(
+    tmp_path: Path, state: str, as_module: bool
 ) -> None:
     """An installed class must not add the directory at all: libraries try optional imports."""
     for name in ("msgspec", *([] if state == "own:Own" else ["brotli"])):
         (tmp_path / f"{name}.py").write_text(f"raise SystemExit('imported {name}')")
-    (tmp_path / "own.py").write_text(own_source)
+    (tmp_path / "own.py").write_text("from tests.support.machines import Tally as Own")
     script = Path(sys.executable).with_name("raftify-cli")
     start = ["-m", "raftify.cli.main"] if as_module else [str(script)]
     address = free_address()
@@ -173,17 +177,6 @@ async def serve_beside_false_libraries(
         await read_until(server, "node 1 serves")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("state", "as_module"), [(TALLY, True), (TALLY, False), ("own:Own", False)]
-)
-async def test_files_in_the_current_directory_replace_no_library(
-    tmp_path: Path, state: str, as_module: bool
-) -> None:
-    source = "from tests.support.machines import Tally as Own"
-    await serve_beside_false_libraries(tmp_path, state, source, as_module=as_module)
-
-
 def test_a_directory_that_all_users_can_change_is_not_searched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,3 +185,15 @@ def test_a_directory_that_all_users_can_change_is_not_searched(
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigError, match="all users can put code into the current directory"):
         import_callable("shared_module:Own")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setup", ["json:loads", "asyncio:open_connection", "pathlib:Path"])
+async def test_setup_must_be_a_plain_function_without_arguments(tmp_path: Path, setup: str) -> None:
+    address = free_address()
+    options = (f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}")
+    async with program(
+        "-m", "raftify.cli.main", "serve", TALLY, *options, f"--setup={setup}"
+    ) as server:
+        await read_until(server, "--setup must be a plain function")
+        assert await server.wait() == 2

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
-from raftify.errors import NoLeader, PeerUnreachable
+from raftify.errors import NoLeader, PeerRejected, PeerUnreachable
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import PlainTally
 from tests.support.simulation import simulated
@@ -78,3 +79,13 @@ async def test_a_restarted_member_answers_without_a_leader(cluster: SimulatedClu
     node.apply_latency = 0.5
     node.start()
     assert (await node.call(lambda raft: raft.query(b"", stale=True))).startswith(b"a b")
+
+
+@simulated(machine=Order)
+async def test_a_rejection_by_all_members_ends_the_call_at_once(cluster: SimulatedCluster) -> None:
+    await cluster.leader()
+    start, cluster.config = cluster.now, replace(cluster.config, cluster_id="another")
+    async with cluster.client() as client:
+        with pytest.raises(PeerRejected):
+            await client.query(b"", stale=True)
+    assert cluster.now - start < 1

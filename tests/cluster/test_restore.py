@@ -14,6 +14,7 @@ import pytest
 from examples.kvstore.log_store import SqliteStore
 from examples.sqlite_counters import Increment, SqliteCounters
 from raftify import Config, Raft, TlsConfig
+from raftify.api.node import RaftNode
 from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfigError, DeadlineExceeded, PeerRejected, SessionExpired
@@ -35,7 +36,7 @@ INCREMENT = Increment("a").encode()
 
 
 class Machines:
-    """Starts nodes with a persistent state machine. `name` selects their data."""
+    """Starts nodes with a state machine on a disk. `name` selects their data."""
 
     def __init__(self, path: Path, stack: AsyncExitStack, cli: CliProcess) -> None:
         self.path, self.stack, self.cli = path, stack, cli
@@ -130,6 +131,28 @@ async def test_requests_that_are_repeated_after_a_restore(machines: Machines) ->
     assert await new.propose(WithHeader(OPEN_ENTRY)) not in lost
     with pytest.raises(SessionExpired):
         await new.propose(request(lost[0], 0))
+
+
+@pytest.mark.parametrize("wall_clock", [0.0, 1.7e9], ids=["unset", "stopped"])
+async def test_restores_of_one_backup_give_sessions_other_ids_despite_a_wrong_clock(
+    machines: Machines, wall_clock: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The clusters register their sessions at the same indexes, and at the same wall clock."""
+    monkeypatch.setattr(RaftNode, "_wall_clock", lambda _: wall_clock)
+    del machines.addresses[1:]
+    ids, indexes = list[bytes](), set[int]()
+    for name in ("old", "first", "second"):
+        if ids:
+            await machines.restore(f"{name}0", machines.addresses[0])
+        (node,) = await machines.start_all(name)
+        if not ids:
+            await machines.run("backup", machines.addresses[0], machines.file)
+        for _ in range(10):
+            ids.append(await node.propose(WithHeader(OPEN_ENTRY)))
+            indexes.add(node.state_machine().entry_index)
+        await machines.stack.aclose()
+    assert len(indexes) < 15
+    assert len(set(ids)) == 30
 
 
 async def test_a_backup_contains_no_store_ids(machines: Machines) -> None:

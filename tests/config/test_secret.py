@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -191,22 +189,14 @@ def test_other_hosts_need_protection(host: str, tls: TlsConfig) -> None:
         check_protected(Config(tls=optional), addresses)
 
 
-each_address = pytest.mark.parametrize("argument", ["address", "listen_address", "peer_address"])
-
-
-async def check_refusal_of_an_open_port(start: Callable[..., Any], argument: str) -> None:
-    """`start` takes the options of `Raft.open`. Its node would use the working directory."""
+@pytest.mark.parametrize("argument", ["address", "listen_address", "peer_address"])
+async def test_a_node_refuses_an_open_port_before_it_creates_files(argument: str) -> None:
     options: dict[str, Any] = {"address": LOCAL, "cluster": [LOCAL], "data_dir": "data"}
     options[argument] = "10.0.0.1:7172"
     with pytest.raises(ConfigError, match=r"anyone who reaches 10\.0\.0\.1:7172"):
-        async with start(**options):
+        async with Raft.open(Tally(), **options):
             pass
     assert "data" not in os.listdir()  # noqa: PTH208
-
-
-@each_address
-async def test_a_node_refuses_an_open_port_before_it_creates_files(argument: str) -> None:
-    await check_refusal_of_an_open_port(partial(Raft.open, Tally()), argument)
 
 
 def test_bootstrap_refuses_an_open_port_or_warns(caplog: pytest.LogCaptureFixture) -> None:

@@ -16,6 +16,7 @@ from examples.support.children import TOP
 from raftify.cli.main import make_parser
 from tests.support.syntax import tree_of
 
+PACKAGE = TOP / "raftify"
 #: Values for the placeholders whose type the parser checks.
 PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1"} | dict.fromkeys(
     ["ID", "INDEX", "N", "SECONDS"], "1"
@@ -32,10 +33,9 @@ def cited_numbers(text: str) -> list[str]:
     return re.findall(r"\d+", " ".join(CITATION.findall(text)))
 
 
-def check_citations(files: Iterable[Path], pages: Iterable[Path]) -> None:
-    """Check that each decision that `files` cite exists once in `pages`."""
-    decisions = "".join(page.read_text(encoding="utf-8") for page in pages)
-    existing = re.findall(r"(?m)^## Decision (\d+)$", decisions)
+def check_citations(files: Iterable[Path], page: Path) -> None:
+    """Check that each decision that `files` cite exists once in `page`."""
+    existing = re.findall(r"(?m)^## Decision (\d+)$", page.read_text(encoding="utf-8"))
     citations = [
         (str(file.relative_to(TOP)), number)
         for file in files
@@ -62,12 +62,12 @@ def messages(node: ast.AST) -> Iterator[str]:
             yield from messages(child)
 
 
-def check_messages(text: str, *packages: Path) -> list[str]:
-    """Check that each item of the lists in `text` begins with messages of `packages`."""
+def check_messages(text: str) -> list[str]:
+    """Check that each item of the lists in `text` begins with messages of raftify."""
     items = re.findall(r"(?m)^- (`[^`]+`(?:,\s+`[^`]+`)*):", text)
     assert len(items) == text.count("\n- ")
     quoted = re.findall(r"`([^`]+)`", " ".join(items))
-    sources = [path for package in packages for path in package.rglob("*.py")]
+    sources = PACKAGE.rglob("*.py")
     real = "\n".join(message for path in sources for message in messages(tree_of(path)))
     unknown = [message for message in quoted if message not in real]
     assert not unknown, unknown
@@ -102,21 +102,18 @@ def check_command_lines(pages: Iterable[Path], capsys: pytest.CaptureFixture[str
     return checked
 
 
-def check_names(page: Path, package: Path) -> tuple[list[str], list[str]]:
+def check_names(page: Path) -> tuple[list[str], list[str]]:
     """Check the paths and the names of a page on the architecture. Return both.
 
-    A path is relative to `package`, or to the checkout if it begins with `raftify/`.
+    A path is relative to the package, or to the checkout if it begins with `raftify/`.
     """
     terms = CODE.findall(page.read_text(encoding="utf-8"))
     paths = [term for term in terms if PATH.fullmatch(term)]
-    missing = [
-        path
-        for path in paths
-        if not ((TOP if path.startswith("raftify/") else package) / path).exists()
-    ]
+    missing = [path for path in paths if not (PACKAGE / path.removeprefix("raftify/")).exists()]
     assert not missing, missing
-    sources = {*package.rglob("*.py"), *(TOP / "raftify").rglob("*.py")}
-    words = {word for path in sources for word in re.findall(r"\w+", path.read_text())}
+    words = {
+        word for path in PACKAGE.rglob("*.py") for word in re.findall(r"\w+", path.read_text())
+    }
     names = [match[1] for term in terms if (match := NAME.fullmatch(term))]
     assert not set(names) - words, set(names) - words
     return paths, names

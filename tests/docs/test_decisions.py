@@ -16,4 +16,4 @@ def test_each_form_of_a_citation_is_found() -> None:
 
 def test_each_cited_decision_exists_once() -> None:
     files = [*ROOT.glob("*.md"), *(file for name in FOLDERS for file in (ROOT / name).rglob("*"))]
-    check_citations(files, [DOCS / "internals/decisions-raft.md"])
+    check_citations(files, DOCS / "internals/decisions-raft.md")

@@ -15,7 +15,7 @@ import pytest
 from raftify.config import Config
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
-from tests.docs.page_programs import check_stop_by_signal, save_first_snippet
+from tests.docs.page_programs import save_first_snippet
 from tests.support.pages import DOCS
 from tests.support.ports import free_address, free_ports
 from tests.support.programs import program, read_until
@@ -139,7 +139,17 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
-    await check_stop_by_signal(DOCS / "programs/embedding.md", tmp_path, nodes, number)
+    """With two addresses, the node waits for the other one."""
+    save_first_snippet(DOCS / "programs/embedding.md", tmp_path / "server.py")
+    cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
+    arguments = "server.py", "data", cluster[0], ",".join(cluster)
+    async with program(*arguments, cwd=tmp_path) as node, asyncio.timeout(60):
+        assert node.stdout is not None
+        await node.stdout.readuntil(b"ready\n" if nodes == 1 else b"waits for an answer")
+        node.send_signal(number)
+        output, _ = await node.communicate()
+    assert b"Traceback" not in output
+    assert node.returncode == 0
 
 
 def guide_node(
@@ -148,7 +158,7 @@ def guide_node(
     """Run the `node.py` of containers.md as the member `name`. `addresses` has all members."""
     folder = directory / name
     folder.mkdir(exist_ok=True)
-    save_first_snippet(DOCS / "tutorials/state-machines.md", folder / "store.py")
+    shutil.copy(DOCS.parent / "examples/memstore/store.py", folder)
     save_first_snippet(DOCS / "operations/containers.md", folder / "node.py")
     return program(
         "node.py",

@@ -7,6 +7,6 @@ from tests.docs.quotations import check_names
 
 
 def test_the_architecture_page_names_existing_files_and_functions() -> None:
-    paths, names = check_names(TOP / "docs/internals/architecture.md", TOP / "raftify")
+    paths, names = check_names(TOP / "docs/internals/architecture.md")
     assert len(paths) > 20
     assert len(names) > 20

@@ -28,7 +28,7 @@ def test_the_example_file_and_variables_give_the_same_settings(tmp_path: Path) -
 
 def test_the_list_of_messages_quotes_real_messages() -> None:
     page = (ROOT / "docs/operations/troubleshooting.md").read_text()
-    assert len(check_messages(page, ROOT / "raftify")) > 20
+    assert len(check_messages(page)) > 20
 
 
 def test_the_parser_accepts_each_command_line(

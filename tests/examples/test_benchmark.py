@@ -20,8 +20,10 @@ def saved_run(tmp_path: Path) -> Path:
     return path
 
 
-async def count_samples(tmp_path: Path, module: str, *options: str) -> Counter[str]:
-    """Run a comparison without the other systems. Return the number of samples of each load."""
+@pytest.mark.real
+@pytest.mark.timeout(120)
+@needs_proc
+async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
     # The compilers of the peers are not on this path.
     tools = tmp_path / "tools"
     tools.mkdir()
@@ -29,7 +31,7 @@ async def count_samples(tmp_path: Path, module: str, *options: str) -> Counter[s
     # An election timeout of 5 s, because a benchmark fails after an election.
     environment = {"PATH": str(tools), ELECTION_TICK_VARIABLE: "50"}
     async with program(
-        "-m", module, "--rounds", "1", "--seconds", "0.02", *options,
+        "-m", "benchmarks.peers", "--rounds", "1", "--seconds", "0.02", "--systems", "raftify",
         "--results", str(tmp_path / "results"), "--build-dir", str(tmp_path / "build"),
         **environment,
     ) as bench:  # fmt: skip
@@ -39,14 +41,7 @@ async def count_samples(tmp_path: Path, module: str, *options: str) -> Counter[s
     assert all(sample.values[RATE] > 0 for sample in results.samples)
     assert any("etcd" in objection for objection in results.objections)
     assert processes_of(tmp_path) == []
-    return Counter(sample.load for sample in results.samples)
-
-
-@pytest.mark.real
-@pytest.mark.timeout(120)
-@needs_proc
-async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
-    counts = await count_samples(tmp_path, "benchmarks.peers", "--systems", "raftify")
+    counts = Counter(sample.load for sample in results.samples)
     assert counts == {report.WRITE: 9, report.READ: 3, report.CLIENT_WRITE: 3}
     assert names_in(tmp_path / "results") == ["latency.svg", saved_run(tmp_path).name, "rates.svg"]
 

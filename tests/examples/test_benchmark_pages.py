@@ -28,7 +28,7 @@ def report_of(samples: list[Sample]) -> PagesReport:
 
 
 def test_the_pages_get_the_medians_of_a_run_without_objections(tmp_path: Path) -> None:
-    pages = [Path(shutil.copy(path, tmp_path)) for path in PagesReport.documents]
+    pages = [Path(shutil.copy(path, tmp_path)) for path in (markdown.README, markdown.MANUAL_PAGE)]
     results = report_of(rounds(TYPED, 1, 900_000, 1, 200_000))
     results.objections.append("the machine was busy")
     row = f"| {WRITE} | {TYPED.title} | 200,000 |"

@@ -39,11 +39,11 @@ def exported(module: str) -> set[str]:
     return {name for name in getattr(found, "__all__", defined) if not name.startswith("_")}
 
 
-def private_imports(text: str, public: dict[str, set[str]]) -> Iterator[str]:
-    yield from (module for module in IMPORT.findall(text) if module not in public)
+def private_imports(text: str) -> Iterator[str]:
+    yield from (module for module in IMPORT.findall(text) if module not in PUBLIC)
     for module, names in FROM_IMPORT.findall(text):
         for name in re.findall(r"(\w+)(?: as \w+)?", re.sub(r"#.*", "", names)):
-            if name not in public.get(module, ()) and f"{module}.{name}" not in public:
+            if name not in PUBLIC.get(module, ()) and f"{module}.{name}" not in PUBLIC:
                 yield f"{module}.{name}"
 
 

@@ -66,9 +66,7 @@ def test_pages_and_examples_import_only_public_names() -> None:
     for folder in ("deploy", "docs", "examples"):
         files += [p for p in (ROOT / folder).rglob("*") if p.suffix in {".md", ".py", ".sh"}]
     files.remove(ROOT / "docs/programs/other-languages.md")  # it generates its own modules
-    assert not [
-        (path, name) for path in files for name in private_imports(path.read_text(), PUBLIC)
-    ]
+    assert not [(path, name) for path in files for name in private_imports(path.read_text())]
 
 
 def test_private_imports_are_found() -> None:
@@ -79,7 +77,7 @@ def test_private_imports_are_found() -> None:
     )
     import raftify.node
     """
-    assert set(private_imports(text, PUBLIC)) == {
+    assert set(private_imports(text)) == {
         "raftify.version",
         "raftify.peers.Peer",
         "raftify.node",

@@ -14,6 +14,7 @@ from raftify.errors import RaftifyError, RejectEntry
 from raftify.monitoring.prometheus import _samples
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from raftify.transport.interface import Health
+from raftify.wire.problem import Problem
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally
 from tests.support.simulation import FEW_HEARTBEATS, simulated
@@ -53,11 +54,7 @@ async def test_a_call_that_waits_for_the_state_machine_is_slow_and_fails(
     cluster: SimulatedCluster, name: str, node_id: int
 ) -> None:
     await cluster.converge()
-    await check_slow_call(cluster, node_id, *CALLS[name])
-
-
-async def check_slow_call(cluster: SimulatedCluster, node_id: int, kind: str, call: Call) -> None:
-    """Make a call on a node whose state machine hangs. Node 1 is the leader."""
+    kind, call = CALLS[name]
     node, leader = cluster.nodes[node_id], cluster.nodes[1]
     node.stall(disk=False)
     with node.raft._monitor.measure_latencies(), leader.raft._monitor.measure_latencies():
@@ -117,3 +114,13 @@ async def test_the_calls_of_a_client_count_once(tmp_path: Path) -> None:
         assert value(raft, "write_duration_seconds_count") == 1
         assert value(raft, "read_duration_seconds_count") == 1
         assert value(raft, "call_errors_total", call="write", error="RejectEntry") == 1
+
+
+@pytest.mark.parametrize("name", ["problem", "warning"])
+@simulated(1)
+async def test_a_problem_has_a_series_with_its_kind(cluster: SimulatedCluster, name: str) -> None:
+    raft = (await cluster.leader()).raft
+    problem = Problem.of_program("cache", "full", is_warning=name == "warning")
+    raft.state_machine().problems = [problem]
+    await raft.wait(5).until(lambda metrics: bool(metrics.problems))
+    assert value(raft, name) == value(raft, name, kind="program") == 1

@@ -62,3 +62,24 @@ async def test_a_backup_over_the_simulated_network(cluster: SimulatedCluster) ->
         lambda _: read_all(node.runtime.context.transport.connect(leader.address))
     )
     assert b"acknowledged" in data
+
+
+@pytest.mark.parametrize("is_leader", [False, True])
+@simulated()
+async def test_an_isolated_member_needs_stale(cluster: SimulatedCluster, is_leader: bool) -> None:
+    node = await (cluster.leader() if is_leader else follower(cluster))
+    await node.raft.propose(b"acknowledged")
+    cluster.network.isolate(node.name)
+    with pytest.raises(Rejected, match="--stale"):
+        await download(node)
+    assert b"acknowledged" in await download(node, stale=True)
+
+
+@simulated()
+async def test_a_member_with_a_wrong_state_needs_stale(cluster: SimulatedCluster) -> None:
+    node = await follower(cluster)
+    await node.raft.propose(b"acknowledged")
+    node.runtime._runner.condition.differ_from_leader()
+    with pytest.raises(Rejected, match="differs"):
+        await download(node)
+    assert b"acknowledged" in await download(node, stale=True)

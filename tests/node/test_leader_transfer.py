@@ -51,9 +51,7 @@ def make_transfer(
     )
     membership = Membership(conf_state=ConfState(voters=(1, 2, 3, 4, 6)))
     state = SimpleNamespace(is_leader=True, node_id=1, membership=membership, committed=committed)
-    activity = SimpleNamespace(
-        stopping=set(), is_inactive=lambda node_id: node_id == 6, has_own_version=lambda _: True
-    )
+    activity = SimpleNamespace(stopping=set(), is_inactive=lambda node_id: node_id == 6)
     health = ClusterHealth()
     health.update({1: MemberHealth(0.001), **(members or {})}, membership, 0)
     context = SimpleNamespace(

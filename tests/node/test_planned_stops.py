@@ -196,8 +196,8 @@ async def test_stopping_a_follower_does_not_affect_the_leader(cluster: Simulated
 
 
 async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asyncio.Task[None]:
-    """Call `quit` on a follower whose `Extension.stop` takes 3 s."""
-    vars(node.raft._extension)["stop"] = lambda: asyncio.sleep(3)
+    """Call `quit` on a follower, which then runs for 3 s more."""
+    vars(node.runtime.transfer)["transfer_before_shutdown"] = lambda: asyncio.sleep(3)
     stopping = asyncio.create_task(node.stop())
     await cluster.until(lambda: node.runtime.state.is_quitting)
     return stopping

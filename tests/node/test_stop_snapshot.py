@@ -327,3 +327,23 @@ async def test_a_power_failure_during_the_stop(cluster: SimulatedCluster, writes
         node.start()
     await cluster.converge()
     assert (tally(node).restored, tally(node).counts) == (1, {"a": 1, "b": 1})
+
+
+class FailsLate(Tally):
+    async def apply(self, data: bytes) -> bytes:
+        self.order.append("begun")
+        await asyncio.sleep(0.2)
+        raise ValueError("a bug")
+
+
+@simulated(1, machine=FailsLate, logger=LOG)
+async def test_an_error_of_apply_during_the_stop_is_logged_and_prevents_it(
+    cluster: SimulatedCluster, caplog: Log
+) -> None:
+    node = await cluster.leader()
+    proposing = asyncio.ensure_future(node.raft.propose(b"a"))
+    await cluster.until(lambda: bool(tally(node).order))
+    await node.stop()
+    await asyncio.gather(proposing, return_exceptions=True)
+    assert [record.exc_info[0] for record in caplog.records if record.exc_info] == [ValueError]
+    assert files(node) == [".snapshot"]

@@ -167,7 +167,7 @@ def describe(raft: Raft[Tally]) -> dict[str, object]:
     return {
         **raft.admin.inspect().as_dict(),
         "order": machine.order,
-        "counts": machine.counts,  # it replaces that of the report
+        "counts": machine.counts,
         "restored": machine.restored,
         "tasks": len(asyncio.all_tasks()),
     }

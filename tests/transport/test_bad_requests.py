@@ -76,10 +76,6 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     },
     "ReadIndex": {"empty": (b"", "OK")},
     "Query": {"empty": (b"", "QueryFailed")},
-    "ReadStream": {
-        "empty": (b"", "UnsupportedCommand"),
-        "an unknown stream": (b"\n\x01x", "PeerUnreachable"),
-    },
     "Initialize": {
         "empty": (b"", "ConfigError"),
         "a member of nothing": (initialize_request(pb.InitialMember()), "ConfigError"),

@@ -68,7 +68,6 @@ Call = Callable[[RemoteNode, float], Awaitable[object]]
 CALLS: dict[str, tuple[Call, bool]] = {
     "change_config": (lambda n, t: n.change_config(CHANGE, timeout=t), True),
     "query": (lambda n, t: n.query(b"?", timeout=t), False),
-    "read_stream": (lambda n, t: n.read_stream("", b"?", timeout=t), False),
     "wait_for_member": (lambda n, t: n.wait_for_member(4, timeout=t), False),
     "initialize": (lambda n, t: n.initialize(INITIAL_PEERS, timeout=t), True),
     "read_state": (lambda n, t: n.read_state(timeout=t), False),
@@ -121,14 +120,6 @@ class TestArguments:
         assert await remote.query(b"\xff?", timeout=5) == b"\x00an answer"
         assert await remote.query(b"", timeout=5, stale=True) == b"\x00an answer"
         assert one.node.calls == [("query", b"\xff?", False), ("query", b"", True)]
-
-    async def test_a_result_that_is_not_bytes(self, one: Running, remote: RemoteNode) -> None:
-        one.node.answer = "text"  # type: ignore[assignment]
-        with pytest.raises(errors.QueryFailed, match="returned str, not bytes"):
-            await remote.query(b"?", timeout=20)
-        assert isinstance(remote, GrpcRemoteNode)
-        with pytest.raises(errors.QueryFailed, match="returned str, not bytes"):
-            await remote._query(pb.QueryRequest(), 20)  # the unary call, for other languages
 
     async def test_a_result_above_the_limit(self, one: Running, remote: RemoteNode) -> None:
         one.node.answer = bytes(Config().max_message_bytes)
@@ -206,7 +197,6 @@ class TestArguments:
     async def test_state_digest(self, one: Running, remote: RemoteNode) -> None:
         assert await remote.state_digest(7, timeout=5) == b"digest"
         assert one.node.calls == [("state_digest", 7)]
-        assert await remote.state_digest(7, timeout=5, is_position=True) == b"position"
 
     async def test_make_snapshot(self, remote: RemoteNode) -> None:
         assert await remote.make_snapshot(timeout=5) == 55

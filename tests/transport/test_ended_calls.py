@@ -1,12 +1,12 @@
-"""Calls that end early, because their caller has left or has lost its rights."""
+"""Calls that end early, because their caller has left or is refused."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import weakref
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import asynccontextmanager
 from functools import partial
 from unittest.mock import AsyncMock, Mock
 
@@ -16,19 +16,13 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined, unused-ignore]  # 
 
 from raftify import Config
 from raftify.concurrency.tasks import settle
-from raftify.errors import (
-    CertificateRejected,
-    OutcomeUnknown,
-    PermissionDenied,
-    RaftifyError,
-)
+from raftify.errors import PermissionDenied
 from raftify.grpc_fixes.cancellation import UnaryCalls, end_stream, receive
 from raftify.grpc_fixes.handlers import with_workarounds
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.channel import Dialer, create_server, open_channel
 from raftify.transport.connection.rpc_errors import RpcContext
-from raftify.transport.incoming.recheck import CallRechecker
-from raftify.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
+from raftify.transport.incoming.server import RaftServicer
 
 
 async def test_only_failed_responses_of_a_node_are_not_logged(
@@ -210,39 +204,11 @@ async def _serving(method: grpc.RpcMethodHandler[bytes, bytes]) -> AsyncIterator
         await server.stop(None)
 
 
-@pytest.mark.parametrize("refusal", [PermissionDenied, CertificateRejected])
-@pytest.mark.parametrize("writes", [False, True])
-@virtual_time
-async def test_a_revocation_does_not_reject_a_write_that_has_begun(
-    writes: bool, refusal: type[RaftifyError]
-) -> None:
-    rechecker = CallRechecker(Mock(side_effect=refusal("revoked")))
-    context = Mock(auth_context=dict, invocation_metadata=tuple, read=AsyncMock(return_value=b""))
-
-    @contextmanager
-    def admit(*_: object) -> Iterator[None]:
-        with rechecker.until_refused(context, None):
-            yield
-
-    async def serve(call: GrpcCall, _request: bytes) -> None:
-        if writes:
-            router.check_writer(call)
-        await asyncio.Event().wait()
-
-    async def answer() -> None:
-        with router._admitted(context, "/a/B"):
-            await router._call("/a/B", context)
-
-    methods = {"/a/B": GrpcMethod(serve)}
-    router = GrpcRouter(Mock(), admit, Config(), logging.getLogger("test"), methods)
-    with pytest.raises(OutcomeUnknown if writes else refusal, match="revoked"):
-        await answer()
-
-
 async def test_a_stream_that_waits_to_send_its_status_keeps_no_message() -> None:
+    """The status waits for a caller that does not read, and a traceback keeps all variables."""
     references = list[weakref.ref[asyncio.Event]]()
 
-    async def fail(_call: object, _request: bytes) -> None:
+    async def fail() -> None:
         message = asyncio.Event()
         references.append(weakref.ref(message))
         raise PermissionDenied("no role")
@@ -250,10 +216,7 @@ async def test_a_stream_that_waits_to_send_its_status_keeps_no_message() -> None
     async def abort(*_status: object) -> None:
         assert references[0]() is None
 
-    methods = {"/a/B": GrpcMethod(fail, writes_stream=True)}
-    router = GrpcRouter(
-        AsyncMock(), lambda *_: nullcontext(), Config(), logging.getLogger(), methods
-    )
-    context = Mock(abort=AsyncMock(side_effect=abort), read=AsyncMock(return_value=b""))
-    await router._serve_grpc("/a/B", None, context, is_stream=True)
+    servicer = RaftServicer(Mock(), Mock(config=Config()), logging.getLogger("test"), {})
+    context = Mock(abort=AsyncMock(side_effect=abort), trailing_metadata=tuple)
+    await servicer._run_call("QueryStream", context, {}, fail)
     context.abort.assert_awaited_once()

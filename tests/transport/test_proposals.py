@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any
+from pathlib import Path
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
 from raftify.config import Config
 from raftify.errors import (
+    CertificateRejected,
     DeadlineExceeded,
     NotLeader,
     OutcomeUnknown,
@@ -20,9 +22,10 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.transport import connect
-from raftify.transport.incoming import propose_server
+from raftify.transport.incoming import propose_server, recheck
 from raftify.transport.interface import RemoteNode
 from raftify.wire import raft_service_pb2 as pb
+from tests.support.certificates import Authority
 from tests.support.ports import free_port
 from tests.transport.fakes import Machines, Running
 
@@ -130,17 +133,6 @@ async def test_each_proposal_has_its_own_error(one: Running, remote: RemoteNode)
     assert "swordfish" not in str(outcomes[2])
     with pytest.raises(RaftifyError, match="cancelled the proposal"):
         await remote.propose(b"cancel", timeout=5)
-
-
-async def test_a_result_that_is_not_bytes_fails_alone(one: Running, remote: RemoteNode) -> None:
-    def on_propose(data: bytes, future: asyncio.Future[Any]) -> None:
-        future.set_result(None if data == b"bad" else data)
-
-    one.node.on_propose = on_propose
-    bad, good = (remote.propose(data, timeout=5) for data in (b"bad", b"good"))
-    with pytest.raises(OutcomeUnknown, match="returned NoneType, not bytes"):
-        await bad
-    assert await good == b"good"
 
 
 async def test_the_timeout_is_sent(one: Running, remote: RemoteNode) -> None:
@@ -375,3 +367,19 @@ async def test_proposals_continue_if_the_client_disconnects(one: Running) -> Non
     assert not held[0][1].done()
     # The result is not read. It must not cause the warning "exception was never retrieved".
     held[0][1].set_exception(ValueError("not read"))
+
+
+async def test_a_revocation_does_not_reject_a_proposal_that_has_begun(
+    machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recheck, "_INTERVAL", 0.01)
+    authority = Authority(tmp_path)
+    one = await machines.start(1, config=Config(tls=authority.tls("node")))
+    remote = connect(one.address, Config(tls=authority.tls("client")))
+    held, changed = hold(one)
+    future = remote.propose(b"x", timeout=30)
+    await wait_for_held(held, changed, 1)
+    monkeypatch.setattr(one.node, "identify", Mock(side_effect=CertificateRejected("revoked")))
+    with pytest.raises(OutcomeUnknown, match="revoked"):
+        await future
+    await remote.close()

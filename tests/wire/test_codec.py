@@ -74,10 +74,8 @@ messages = st.builds(
     context=blob,
     priority=st.integers(-(2**63), 2**63 - 1),
     available_bytes=st.none() | u64,
-    reserve_bytes=u64,
     pause_appends=st.booleans(),
     applied=u64,
-    disputes_state=st.booleans(),
     is_stopping=st.booleans(),
 )
 

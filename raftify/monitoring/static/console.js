@@ -96,27 +96,27 @@ function showStatus({ healthy, has_leader, leader_id, members, problems, joins }
 }
 
 function showLines(lines) {
-  showList("lines", lines.map(({ label, text, style }) => ({
-    kind: style ? "important" : "",
+  showList("lines", lines.map(({ label, text }) => ({
+    kind: label,
     text: `${label[0].toUpperCase()}${label.slice(1)}: ${text}`,
   })));
 }
 
-function showMembers({ members, problems }, releases) {
+function showMembers({ members, problems }) {
   // The bars omit most of the compacted entries. Otherwise a long history would hide the log.
   const known = members.filter((member) => member.error === null);
   const end = Math.max(1, ...known.map((member) => member.last_index));
   const compacted = Math.min(end, ...known.map((member) => member.compacted_index));
   const start = Math.max(0, compacted - Math.ceil((end - compacted + 1) / 4));
   setText($("scale"), known.length ? `The bars show the log from index ${number(start)} to ${number(end)}` : "");
-  const rows = showList("members", members.map((member, i) => ({
+  const rows = showList("members", members.map((member) => ({
     ...member,
     ...Object.fromEntries([...INDEXES, "lag", "term"].map((key) => [key, number(member[key])])),
     kind: member.error === null ? member.role : "no answer",
     title: machine(member),
     address: `node ${member.node_id}${machine(member) === member.address ? "" : ` · ${member.address}`}`,
     ...Object.fromEntries(TIMES.map((key) => [key, shortTime(member[key])])),
-    release: releases[i] ? `release ${releases[i]}` : "",
+    release: member.entry_classes_hash ? `release ${member.entry_classes_hash}` : "",
     data: bytes(member.data_bytes),
     snapshot: duration(member.snapshot_age_seconds),
   })));
@@ -182,7 +182,7 @@ function showOffline() {
 }
 
 function onMessage({ data }) {
-  const { time, status, lines, releases, events, sample } = JSON.parse(data);
+  const { time, status, lines, events, sample } = JSON.parse(data);
   clearTimeout(silence);
   silence = setTimeout(showOffline, SILENCE_MS);
   const offset = Date.now() / 1000 - time;
@@ -194,7 +194,7 @@ function onMessage({ data }) {
   setText($("security"), SECURITY[status.security] ?? "");
   $("security").hidden = !SECURITY[status.security];
   showLines(lines);
-  showMembers(status, releases);
+  showMembers(status);
   showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text, time: clock(at) })));
   showPlot("throughput", time);
   showPlot("latency", time);

@@ -2,7 +2,7 @@
 
 `ReadBatcher` waits until the state is new enough for a batch. It then passes the queries, each with
 a future, to one function of the type `AnswerQueries`. `machine_queries` returns this function for a
-state machine, in one of two forms. An `Extension` can replace it.
+state machine, in one of two forms.
 
 - A plain `query` runs on the state machine's thread. Up to 1,024 queries share one switch to that
   thread. If they take long, the rest follows in another call, so that entries are applied between.
@@ -36,7 +36,7 @@ _CLEANUP_SECONDS: Final = 0.1
 
 #: The future of the response, and the data of the query.
 Query = tuple[asyncio.Future[bytes], bytes]
-#: Starts the first queries of the list or all of them, and resolves their futures now or later.
+#: Answers the first queries of the list or all of them, and removes those that are done.
 #:
 #: - It is called again until it has removed all queries from the list.
 #: - A query that is still in the list may be moved to the next leader; see `fail_waiting`.

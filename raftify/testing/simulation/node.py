@@ -103,8 +103,6 @@ class SimulatedNode(Generic[Machine_co]):
         apply_latency: mean duration of applying a batch of entries in seconds.
         process: the running process; None if the node is down.
         task: the task that runs `Raft.run` in the current or last process.
-        cleanup: the process awaits it after `Raft.run`, like the rest of a program. Each start
-            sets it to None.
         facade: the `Raft` object of the current or last process. Use `raft` to call its coroutines.
         view: the data that observers can read.
     """
@@ -133,7 +131,6 @@ class SimulatedNode(Generic[Machine_co]):
         self.last_end = ""
         self.process: Process | None = None
         self.task: asyncio.Task[None] | None = None
-        self.cleanup: Callable[[], Awaitable[None]] | None = None
         self.facade: Raft[Machine_co] | None = None
         self._disk_latency = 0.001
         self._apply_latency = 0.0001
@@ -225,7 +222,7 @@ class SimulatedNode(Generic[Machine_co]):
         self.address = address or self.address
         self.start_count += 1
         self.view.applied = 0
-        self.failure = self.cleanup = None
+        self.failure = None
         process = self.cluster.loop.process(f"{self.name}.{self.start_count}")
         self._host = Host(self.name, process)
         try:
@@ -316,8 +313,6 @@ class SimulatedNode(Generic[Machine_co]):
             self.failure = error
             how = type(error).__name__
         # Not in a `finally` block: a process that was killed does not get here.
-        if self.cleanup is not None:
-            await self.cleanup()
         self._end(how)
 
     def crash(self, *, power_lost: bool = True) -> None:

@@ -12,8 +12,8 @@ For example, a call of Query passes these steps:
 4. The handler runs.
 
 An error in a step ends the call with a typed error. The streams of proposals, queries, backups and
-Raft messages get raw bytes from the interceptor, and decode them in their handlers. The methods of
-a `GrpcRouter` pass the interceptor unchanged, because the router checks their calls.
+Raft messages get raw bytes from the interceptor, and decode them in their handlers. The health
+checks pass the interceptor unchanged, because `RaftServicer` checks their callers.
 
 Streams of peers do not use `CallLimits`. `PeerStreamLimiter` limits their number instead. A member
 may have four streams of messages and one of snapshots. A further stream replaces its oldest one, so
@@ -138,7 +138,7 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> _Handler[_Q, _A] | None:
         handler = await continuation(handler_call_details)
-        # The methods of a `GrpcRouter` have no deserializer. The router checks their calls.
+        # The methods of the health service have no deserializer.
         if handler is None or handler.request_deserializer is None:
             return handler
         name = handler_call_details.method.rpartition("/")[2]

@@ -6,9 +6,6 @@ each snippet, the program prints a line with its first argument. An exception en
 
 from __future__ import annotations
 
-import ast
-import asyncio
-import inspect
 import json
 import sys
 from types import ModuleType
@@ -16,15 +13,11 @@ from types import ModuleType
 
 def run(end_mark: str) -> None:
     module = sys.modules["__main__"] = ModuleType("__main__")
-    with asyncio.Runner() as runner:
-        for request in sys.stdin:
-            page, line, text = json.loads(request)
-            source = "\n" * (line - 1) + text
-            flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
-            result = eval(compile(source, page, "exec", flags, dont_inherit=True), vars(module))
-            if inspect.iscoroutine(result):
-                runner.run(result)
-            print(end_mark, flush=True)  # noqa: T201 - the reader waits for it
+    for request in sys.stdin:
+        page, line, text = json.loads(request)
+        source = "\n" * (line - 1) + text
+        exec(compile(source, page, "exec", dont_inherit=True), vars(module))
+        print(end_mark, flush=True)  # noqa: T201 - the reader waits for it
 
 
 if __name__ == "__main__":

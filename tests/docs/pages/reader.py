@@ -9,7 +9,7 @@ import re
 import signal
 import sys
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
@@ -26,11 +26,11 @@ _END = "<end of the block>"
 _COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 
 
-def with_free_ports(texts: Sequence[str]) -> list[str]:
-    """Replace the ports of the loopback addresses, in all places and equally in all texts."""
-    written = sorted({*re.findall(r"(?:127\.0\.0\.1|localhost):(\d{4})\b", "".join(texts))})
+def with_free_ports(text: str) -> str:
+    """Replace the ports of the loopback addresses, in all places."""
+    written = sorted({*re.findall(r"(?:127\.0\.0\.1|localhost):(\d{4})\b", text)})
     ports = dict(zip(written, map(str, free_ports(len(written))), strict=True))
-    return [re.sub(r"\b\d{4}\b", lambda found: ports.get(found[0], found[0]), t) for t in texts]
+    return re.sub(r"\b\d{4}\b", lambda found: ports.get(found[0], found[0]), text)
 
 
 @asynccontextmanager
@@ -62,12 +62,11 @@ class Reader(AsyncExitStack):
         self._shell: Process | None = None
         self._python: Process | None = None
 
-    async def follow(self, *pages: Path, tab: str = "asyncio") -> None:
-        """Use all blocks of the pages in their order."""
-        texts = with_free_ports([page.read_text(encoding="utf-8") for page in pages])
-        for page, text in zip(pages, texts, strict=True):
-            for block in blocks_of(text, tab=tab):
-                await self.use(page, block)
+    async def follow(self, page: Path) -> None:
+        """Use all blocks of the page in their order."""
+        text = await asyncio.to_thread(page.read_text, encoding="utf-8")
+        for block in blocks_of(with_free_ports(text)):
+            await self.use(page, block)
 
     async def use(self, page: Path, block: Block) -> None:
         """Save or run one block. Fail unless it has the output that the page shows."""
@@ -87,8 +86,7 @@ class Reader(AsyncExitStack):
     def _save(self, block: Block) -> None:
         path = self.folder / block.file
         path.parent.mkdir(parents=True, exist_ok=True)
-        earlier = path.read_text(encoding="utf-8") + "\n\n" if block.continues else ""
-        path.write_text(earlier + block.text, encoding="utf-8")
+        path.write_text(block.text, encoding="utf-8")
 
     async def _run_snippet(self, page: Path, block: Block) -> str:
         if self._python is None:

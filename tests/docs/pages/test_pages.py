@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from examples.support.children import TOP
-from tests.docs.pages.blocks import PAGES, compile_first_snippet, has_blocks, tabs_of
+from tests.docs.pages.blocks import PAGES, has_blocks
 from tests.docs.pages.reader import Reader
 from tests.support.pages import DOCS
 
@@ -15,8 +15,8 @@ from tests.support.pages import DOCS
 RUNBOOKS = [page for page in PAGES if page.parent == DOCS / "runbooks"]
 
 
-def name_of(value: object) -> str:
-    return str(value.relative_to(DOCS) if isinstance(value, Path) else value)
+def name_of(page: Path) -> str:
+    return str(page.relative_to(DOCS))
 
 
 WITH_BLOCKS = [page for page in PAGES if has_blocks(page) and page not in RUNBOOKS]
@@ -24,18 +24,11 @@ WITH_BLOCKS = [page for page in PAGES if has_blocks(page) and page not in RUNBOO
 
 @pytest.mark.real
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize(
-    ("page", "tab"), [(page, tab) for page in WITH_BLOCKS for tab in tabs_of(page)], ids=name_of
-)
-async def test_a_reader_gets_the_shown_output(page: Path, tab: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("page", WITH_BLOCKS, ids=name_of)
+async def test_a_reader_gets_the_shown_output(page: Path, tmp_path: Path) -> None:
     async with Reader(tmp_path) as reader:
         (reader.folder / "protos").symlink_to(TOP / "protos")  # one page lets its reader copy it
-        await reader.follow(page, tab=tab)
-
-
-@pytest.mark.parametrize("page", WITH_BLOCKS, ids=name_of)
-def test_the_first_snippet_can_be_pasted_into_a_file(page: Path) -> None:
-    compile_first_snippet(page)
+        await reader.follow(page)
 
 
 @pytest.mark.real

@@ -6,7 +6,9 @@ import asyncio
 import subprocess
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain, repeat
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -290,3 +292,21 @@ async def test_requests_for_ids_cannot_fill_the_storage(cluster: SimulatedCluste
     with pytest.raises(QuotaExceeded):
         await request_ids()
     await node.raft.read_index()
+
+
+@simulated(0, snapshot_entries=0, snapshot_bytes=0)
+async def test_a_leader_that_alone_lacks_space_hands_over(cluster: SimulatedCluster) -> None:
+    small, *others = await start(cluster, SMALL, LARGE, LARGE)
+    await burst(small)
+    await cluster.until(lambda: any(node.leads for node in others), timeout=5)
+    await (await cluster.leader()).raft.propose(ENTRY)
+
+
+@simulated(0)
+async def test_a_compaction_that_finds_no_space_is_repeated(cluster: SimulatedCluster) -> None:
+    (node,) = await start(cluster, SMALL)
+    outcomes = chain([StorageFull("no space for the new file")], repeat(None))
+    with patch.object(node.runtime.storage, "reclaim_space", side_effect=outcomes) as reclaim:
+        await burst(node)
+        await cluster.until(lambda: reclaim.call_count > 1 or not node.running)
+    assert node.running

@@ -17,7 +17,6 @@ import random
 import shutil
 import sys
 import tempfile
-from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
@@ -49,45 +48,30 @@ def size(text: str) -> int:
 say = partial(print, flush=True)
 
 
-class Suite:
-    """The runs of the program. An add-on replaces the store, and the runs before the power cuts."""
-
-    package = "tests.robustness.chaos"
-    description = __doc__
-    #: The name of the files with the report, without a suffix.
-    report = "chaos"
-    #: The arguments of `PowerRun`.
-    store, member = "state-machine", "tests.robustness.chaos.store_member"
-    #: The names of the faults of `run_faults`.
-    faults: Collection[str] = FAULTS
-
-    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
-        parser.add_argument(
-            "--cycles", type=count, default=500, help="number of kills; 10 for a short run"
-        )
-
-    async def run_faults(
-        self, arguments: argparse.Namespace, work: Path, *, namespaces: bool
-    ) -> list[Findings]:
-        """Run the test for each cluster size, and stop after the first failure."""
-        results: list[Findings] = []
-        kills = -(-arguments.cycles // len(arguments.sizes))
-        volume = await best_volume(work) if namespaces else Directory
-        for size in arguments.sizes:
-            network: Network = NamespaceNetwork() if namespaces else ProxyNetwork()
-            directory = work / f"{size}-nodes"
-            directory.mkdir()
-            say(f"{size} nodes; {network.kind}; {volume.kind}")
-            run = ChaosRun(size, network, volume, directory, seed=arguments.seed, say=say)
-            results.append(await run.run(kills, arguments.only))
-            if results[-1].wrong:
-                break
-        return results
+async def run_faults(
+    arguments: argparse.Namespace, work: Path, *, namespaces: bool
+) -> list[Findings]:
+    """Run the test for each cluster size, and stop after the first failure."""
+    results: list[Findings] = []
+    kills = -(-arguments.cycles // len(arguments.sizes))
+    volume = await best_volume(work) if namespaces else Directory
+    for size in arguments.sizes:
+        network: Network = NamespaceNetwork() if namespaces else ProxyNetwork()
+        directory = work / f"{size}-nodes"
+        directory.mkdir()
+        say(f"{size} nodes; {network.kind}; {volume.kind}")
+        run = ChaosRun(size, network, volume, directory, seed=arguments.seed, say=say)
+        results.append(await run.run(kills, arguments.only))
+        if results[-1].wrong:
+            break
+    return results
 
 
-def parse(suite: Suite) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(f"python -m {suite.package}", description=suite.description)
-    suite.add_arguments(parser)
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(f"python -m {__package__}", description=__doc__)
+    parser.add_argument(
+        "--cycles", type=count, default=500, help="number of kills; 10 for a short run"
+    )
     parser.add_argument("--sizes", type=size, nargs="+", default=[3, 5], help="cluster sizes")
     parser.add_argument(
         "--power-rounds",
@@ -102,7 +86,7 @@ def parse(suite: Suite) -> argparse.Namespace:
     )
     parser.add_argument("--results", type=Path, default=Path("bench-results"))
     arguments = parser.parse_args()
-    names = [*suite.faults, *(POWER_FAULTS if arguments.power_rounds else ())]
+    names = [*FAULTS, *(POWER_FAULTS if arguments.power_rounds else ())]
     for part in arguments.only.split(","):
         if not select(names, part):
             parser.error(f"--only: no fault name contains {part!r}; choose from {names}")
@@ -111,29 +95,27 @@ def parse(suite: Suite) -> argparse.Namespace:
     return arguments
 
 
-async def run_all(
-    suite: Suite, arguments: argparse.Namespace, work: Path, *, namespaces: bool
-) -> list[Findings]:
-    """Run the selected faults of the suite. If they find no error, run the power cuts."""
+async def run_all(arguments: argparse.Namespace, work: Path, *, namespaces: bool) -> list[Findings]:
+    """Run the selected faults. If they find no error, run the power cuts."""
     results = []
-    if select(suite.faults, arguments.only):
-        results = await suite.run_faults(arguments, work, namespaces=namespaces)
+    if select(FAULTS, arguments.only):
+        results = await run_faults(arguments, work, namespaces=namespaces)
     if arguments.power_rounds and not any(each.wrong for each in results):
-        size, directory = arguments.sizes[0], work / suite.store
+        size, directory = arguments.sizes[0], work / "power"
         directory.mkdir()
-        say(f"{size} nodes; {suite.store}; power cuts and flipped bits")
-        run = PowerRun(suite.store, suite.member, size, directory, seed=arguments.seed, say=say)
+        say(f"{size} nodes; power cuts and flipped bits")
+        run = PowerRun(size, directory, seed=arguments.seed, say=say)
         results.append(await run.run(arguments.power_rounds, arguments.only))
     return results
 
 
-def main(suite: Suite) -> int:
-    arguments = parse(suite)
+def main() -> int:
+    arguments = parse()
     if _RESTARTED not in os.environ:
         # gRPC reads this variable when it is loaded, which has already happened. With fork support,
         # it logs an error for each child process, and sometimes kills the process at its start.
         os.environ.update({_RESTARTED: "1", "GRPC_ENABLE_FORK_SUPPORT": "0"})
-        os.execv(sys.executable, [sys.executable, "-m", suite.package, *sys.argv[1:]])
+        os.execv(sys.executable, [sys.executable, "-m", __package__, *sys.argv[1:]])
     namespaces = False
     if arguments.network != "proxy":
         reason = enter()
@@ -155,10 +137,10 @@ def main(suite: Suite) -> int:
     work = Path(tempfile.mkdtemp(prefix="chaos-", dir=results))
     print(f"seed {arguments.seed}; working directory {work}", flush=True)  # noqa: T201 - a program
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        findings = runner.run(run_all(suite, arguments, work, namespaces=namespaces))
+        findings = runner.run(run_all(arguments, work, namespaces=namespaces))
     text = as_text(findings)
-    (results / f"{suite.report}.txt").write_text(text + "\n")
-    (results / f"{suite.report}.json").write_text(json.dumps(as_json(findings), indent=1) + "\n")
+    (results / "chaos.txt").write_text(text + "\n")
+    (results / "chaos.json").write_text(json.dumps(as_json(findings), indent=1) + "\n")
     print(f"\n{text}")  # noqa: T201 - a program
     if any(f.wrong for f in findings):
         print(f"the logs of the nodes are in {work}")  # noqa: T201 - a program
@@ -168,4 +150,4 @@ def main(suite: Suite) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(Suite()))
+    sys.exit(main())

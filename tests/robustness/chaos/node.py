@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import base64
 import faulthandler
 import gc
-import hashlib
 import json
 import logging
 import sys
@@ -92,12 +90,7 @@ class Commands:
         return (await self._raft.propose(entry.encode(), timeout=timeout)).decode()
 
     async def dump(self) -> dict[str, Any]:
-        """Return a digest of the state, and how often each write was applied."""
-        machine = self._raft.state_machine()
-        return {
-            "digest": hashlib.sha256(machine.encode()).hexdigest(),
-            "times": {client: base64.b64encode(t).decode() for client, t in machine.times.items()},
-        }
+        return self._raft.state_machine().dump()
 
     async def stall(self, stalled: bool) -> None:
         if stalled:

@@ -33,7 +33,6 @@ def summary(all_findings: Sequence[Findings]) -> dict[str, Any]:
         "kills": sum("kill" in i.fault for f in all_findings for i in f.incidents),
         **counts,
         "events": dict(sum((f.events for f in all_findings), Counter[str]())),
-        "cases": dict(sum((f.cases for f in all_findings), Counter[str]())),
         "histories": dict(histories),
         "lost writes": sum(len(f.lost) for f in all_findings),
         "duplicate writes": sum(len(f.duplicated) for f in all_findings),
@@ -66,9 +65,6 @@ def as_text(all_findings: Sequence[Findings]) -> str:
     ]
     if total["events"]:
         lines.append("disks: " + ", ".join(f"{n:,} {k}" for k, n in total["events"].items()))
-    if total["cases"]:
-        cases = ", ".join(f"{n:,} {k}" for k, n in total["cases"].items())
-        lines.append(f"observed: {cases}")
     if errors or has_wrong_writes or not is_linearizable:
         lines += ["", "FAILED:", *errors]
     return "\n".join(lines)
@@ -83,7 +79,7 @@ _KINDS = (
 def _fault_table(findings: Findings) -> list[str]:
     lines = [
         (
-            f"{findings.size} nodes; {findings.store}; {findings.network}; {findings.volume}; "
+            f"{findings.size} nodes; {findings.network}; {findings.volume}; "
             f"{findings.seconds / 60:.1f} minutes"
         ),
         "",

@@ -51,19 +51,16 @@ class Incident:
 class Findings:
     """The results for one cluster. The test failed if `wrong` is not empty.
 
-    `events` counts what power cuts and flipped bits have done. `cases` counts the situations that
-    the faults of an add-on have caused.
+    `events` counts what power cuts and flipped bits have done.
     """
 
     size: int
     network: str
     volume: str
-    store: str = "state-machine"
     seconds: float = 0.0
     incidents: list[Incident] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
     events: Counter[str] = field(default_factory=Counter)
-    cases: Counter[str] = field(default_factory=Counter)
     histories: dict[str, int] = field(default_factory=dict)
     lost: list[str] = field(default_factory=list)
     duplicated: list[str] = field(default_factory=list)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
+from typing import Any
 
 from raftify.state_machine import AbstractStateMachine
 
@@ -43,3 +45,9 @@ class Registers(AbstractStateMachine):
     async def restore(self, data: bytes) -> None:
         self.values, times = json.loads(data)
         self.times = {c: bytearray(base64.b64decode(text)) for c, text in times.items()}
+
+    def dump(self) -> dict[str, Any]:
+        """Return a digest of the state, and how often each write was applied."""
+        times = {client: base64.b64encode(t).decode() for client, t in self.times.items()}
+        state = json.dumps([self.values, times], sort_keys=True)
+        return {"digest": hashlib.sha256(state.encode()).hexdigest(), "times": times}

@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 
 from tests.robustness.fuzz.inputs import Decisions
-from tests.robustness.fuzz.targets import TARGETS, Targets
+from tests.robustness.fuzz.targets import INSTRUMENTED, TARGETS, load_target, module_names
 
 #: An allocation of a size that the input announces fails with MemoryError.
 _ADDRESS_SPACE = 4 << 30
@@ -23,13 +23,13 @@ _INPUT_BYTES = 4096
 _INPUT_SECONDS = 20
 
 
-def fuzz(targets: Targets, name: str, corpus: Path, seconds: int) -> None:
+def fuzz(name: str, corpus: Path, seconds: int) -> None:
     import atheris  # noqa: PLC0415 - only this command needs it
 
-    _, pattern = targets.by_name[name]
-    others = [each for each in targets.modules() if "_pb2" in each or not re.search(pattern, each)]
-    with atheris.instrument_imports(include=targets.instrumented, exclude=others):
-        target = targets.load(name)
+    _, pattern = TARGETS[name]
+    others = [each for each in module_names() if "_pb2" in each or not re.search(pattern, each)]
+    with atheris.instrument_imports(include=INSTRUMENTED, exclude=others):
+        target = load_target(name)
     (inputs := corpus / name).mkdir(parents=True, exist_ok=True)
     for seed in range(8):
         (inputs / f"seed-{seed}").write_bytes(Random(seed).randbytes(_INPUT_BYTES >> seed))
@@ -48,28 +48,24 @@ def fuzz(targets: Targets, name: str, corpus: Path, seconds: int) -> None:
     atheris.Fuzz()
 
 
-def main(targets: Targets, corpus: Path) -> int:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument(
-        "target", nargs="?", choices=targets.by_name, help="by default, all targets"
-    )
+    parser.add_argument("target", nargs="?", choices=TARGETS, help="by default, all targets")
     parser.add_argument("--seconds", type=int, default=180, help="for each target")
-    parser.add_argument("--corpus", type=Path, default=corpus)
+    parser.add_argument("--corpus", type=Path, default=Path("build/fuzz"))
     parser.add_argument("--replay", type=Path, nargs="+", help="only run the target on these files")
     args = parser.parse_args()
     if args.target and not args.replay:
-        fuzz(targets, args.target, args.corpus, args.seconds)
+        fuzz(args.target, args.corpus, args.seconds)
     if args.replay:
         for file in args.replay:
-            targets.load(args.target)(Decisions(file.read_bytes()))
+            load_target(args.target)(Decisions(file.read_bytes()))
         return 0
-    command = [sys.executable, "-m", targets.package, *sys.argv[1:]]
-    failed = [
-        name for name in targets.by_name if subprocess.run([*command, name], check=False).returncode
-    ]
+    command = [sys.executable, "-m", __package__, *sys.argv[1:]]
+    failed = [name for name in TARGETS if subprocess.run([*command, name], check=False).returncode]
     print(f"failed: {', '.join(failed)}" if failed else "no target failed")  # noqa: T201
     return bool(failed)
 
 
 if __name__ == "__main__":
-    sys.exit(main(TARGETS, Path("build/fuzz")))
+    sys.exit(main())

@@ -9,14 +9,12 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from io import BytesIO
 from random import Random
 from types import NoneType
 from typing import Any, get_args
 
 from google.protobuf.descriptor import FieldDescriptor
-from msgspec import MsgspecError, Raw, msgpack
 
 from tests.support.attacks.fuzz_data import corrupted, some_bytes, some_number
 
@@ -26,12 +24,6 @@ _TEXTS = (
     *("__init__/a", "0", "-1", "1e999", "9" * 5000, "\0", "\n\x1b[2J", "[/x]", "é\u0661\u00b2"),
 )
 _KEYS = (b"a", b"b", b"", b"\0", b"a/", b"a0", b"a/1", b"a/2", b"\xff", b"x" * 600)
-#: Huge announced sizes, deep nesting, invalid UTF-8, an invalid time, and an array as a key.
-_MSGPACK = (
-    *(b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xdb\xff\xff\xff\xff", b"\xa1\xff"),
-    *(b"\x91" * 150 + b"\x01", b"\x91" * 20_000 + b"\x01", b"\x81\xa1a" * 400 + b"\x01"),
-    *(b"\xc7\x0c\xff" + b"\x7f" * 12, b"\xd6\xff\0\0\0\1", b"\x81\x90\x01", b"\x81\x80\x01"),
-)
 
 
 class Decisions(Random):
@@ -61,7 +53,7 @@ def steps(random: Random, limit: int = 40) -> Iterator[int]:
 
 
 def number(random: Random) -> int:
-    """Return 64 bits without a sign. Most are small, so they match ids, terms and revisions."""
+    """Return 64 bits without a sign. Most are small, so they match ids, terms and indexes."""
     return some_number(random) if chance(random, 0.1) else random.randrange(7)
 
 
@@ -158,69 +150,37 @@ def damaged(random: Random, data: bytes, probability: float = 0.2) -> bytes:
     return corrupted(random, data) if chance(random, probability) else data
 
 
-def changed_msgpack(random: Random, data: bytes, probability: float = 0.8) -> bytes:
-    """Return valid MessagePack `data`, often with other values in some places."""
-    if not chance(random, probability):
-        return data
-    plain = msgpack.decode(data)
-    for _ in steps(random, 3):
-        plain = _changed(random, plain, is_json=False)
-    return damaged(random, msgpack.encode(plain), 0.1)
-
-
 def changed_json(random: Random, plain: Any, probability: float = 0.8) -> bytes:
     """Return `plain` as JSON, often with other values in some places."""
     if not chance(random, probability):
         return json.dumps(plain).encode()
     for _ in steps(random, 3):
-        plain = _changed(random, plain, is_json=True)
+        plain = _changed(random, plain)
     data = json.dumps(plain).replace('"DEEP"', "[" * 5000 + "]" * 5000)
     return damaged(random, data.replace('"HUGE"', "9" * 5000).encode(), 0.1)
 
 
-def _changed(random: Random, plain: Any, *, is_json: bool) -> Any:
+def _changed(random: Random, plain: Any) -> Any:
     """Return a copy in which one part is replaced, removed or repeated."""
     if isinstance(plain, list | dict) and plain and chance(random, 0.9):
         items = [*plain.items()] if isinstance(plain, dict) else [*enumerate(plain)]
         name, item = items[position := random.randrange(len(items))]
         if chance(random, 0.8):
-            items[position] = name, _changed(random, item, is_json=is_json)
+            items[position] = name, _changed(random, item)
         elif chance(random, 0.5):
             del items[position]
         else:
-            items.insert(position, (value(random, str if is_json else str | int), item))
+            items.insert(position, (value(random, str), item))
         return dict(items) if isinstance(plain, dict) else [item for _, item in items]
-    if isinstance(plain, msgpack.Ext) and chance(random, 0.8):
-        data = bytes(plain.data)
-        data = data[: random.randrange(len(data) + 1)] + text(random).encode()
-        return msgpack.Ext(plain.code, data if chance(random, 0.3) else _like(random, plain.data))
-    if isinstance(plain, bytes) and chance(random, 0.8):
-        with suppress(MsgspecError, ValueError, TypeError, RecursionError):  # if it is no value
-            msgpack.decode(plain, type=Raw)
-            return msgpack.encode(_changed(random, msgpack.decode(plain), is_json=False))
-    if type(plain) in (int, float, str, bytes) and chance(random, 0.5):
+    if type(plain) in (int, float, str) and chance(random, 0.5):
         return value(random, type(plain))
-    return _any_plain(random, plain, is_json=is_json)
+    return _any_plain(random, plain)
 
 
-def _like(random: Random, data: Any) -> bytes:
-    """Return `data` with a few other bytes."""
-    position, other = random.randrange(len(data) + 1), some_bytes(random, 3)
-    return bytes(data[:position]) + other + bytes(data[position + len(other) :])
-
-
-def _any_plain(random: Random, old: Any, *, is_json: bool) -> Any:
+def _any_plain(random: Random, old: Any) -> Any:
     match random.randrange(6):
         case 0:
             return random.choice(([], {}, [old], {"a": old}, [old, old], [[]], [None]))
-        case 1 if is_json:
-            return random.choice(("DEEP", "HUGE", "\ud800", 10**400))
         case 1:
-            return Raw(random.choice(_MSGPACK))
-        case 2 | 3 if not is_json:
-            data = random.choice((b"", b"tuple", b"set", b"frozenset", b"sNaN", b"\x7f" * 2000))
-            extension = msgpack.Ext(
-                random.randrange(16), data if chance(random, 0.4) else key(random)
-            )
-            return [extension, old] if chance(random, 0.5) else extension
+            return random.choice(("DEEP", "HUGE", "\ud800", 10**400))
     return value(random, None | bool | int | float | str)

@@ -57,4 +57,4 @@ def handle(random: Random) -> None:
             else:
                 assert response == WRONG_SECRET
 
-    run_scenario(HashChain, 0, scenario)
+    run_scenario(0, scenario)

@@ -118,7 +118,7 @@ def session_table(random: Random) -> None:
 
 
 def _header(random: Random, session_id: int) -> bytes:
-    numbers = random.choice((session_id, session_id, 0, 1, 2, 3)), number(random), number(random)
+    numbers = random.choice((session_id, session_id, 0, 1, 2)), number(random), number(random)
     return damaged(random, REQUEST.pack(SESSION_PREFIX, *numbers), 0.1)
 
 
@@ -126,8 +126,8 @@ def _stamped(random: Random, entry: bytes) -> bytes:
     """The leader replaces the stamp of a client."""
     if not entry.startswith(SESSION_PREFIX):
         return entry
-    delta, cluster = random.choice((0, 10**5, 10**6, 10**9)), chance(random, 0.05)
-    stamp = sessions.STAMP.pack(SESSION_PREFIX, False, 10**15, delta, cluster)
+    delta = random.choice((0, 10**5, 10**6, 10**9))
+    stamp = sessions.STAMP.pack(SESSION_PREFIX, 10**15, delta)
     return stamp + entry[len(stamp) :]
 
 
@@ -135,7 +135,6 @@ def any_entry(random: Random) -> bytes:
     """Return a request as a client sends it, possibly with a header that has a stamp."""
     entry = key(random)
     if chance(random, 0.5):
-        numbers = number(random), number(random), 1
-        stamp = sessions.STAMP.pack(SESSION_PREFIX, chance(random, 0.5), *numbers)
+        stamp = sessions.STAMP.pack(SESSION_PREFIX, number(random), number(random))
         entry = stamp + _header(random, 0)[len(stamp) :] + entry
-    return entry[: random.randrange(60)] if chance(random, 0.1) else entry
+    return entry[: random.randrange(REQUEST.size)] if chance(random, 0.1) else entry

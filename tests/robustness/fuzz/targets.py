@@ -2,64 +2,47 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from random import Random
 
-
-@dataclass(frozen=True)
-class Targets:
-    """The targets of one distribution.
-
-    Attributes:
-        package: contains the modules of the targets, and the program that runs them.
-        instrumented: the top-level packages that the patterns select from.
-        by_name: by the name of its function, the module of a target and a pattern for the modules
-            whose branches guide the fuzzer. Instrumented code is slow, and other modules would hide
-            the progress.
-    """
-
-    package: str
-    instrumented: tuple[str, ...]
-    by_name: Mapping[str, tuple[str, str]]
-
-    def load(self, name: str) -> Callable[[Random], None]:
-        """Import a target. The fuzzer can instrument only modules that are not imported yet."""
-        module = import_module(f"{self.package}.{self.by_name[name][0]}")
-        target: Callable[[Random], None] = getattr(module, name)
-        return target
-
-    def modules(self) -> list[str]:
-        """Return the names of all modules of `instrumented`, without importing one."""
-        names = []
-        for package in self.instrumented:
-            spec = find_spec(package)
-            assert spec is not None
-            for folder in map(Path, spec.submodule_search_locations or ()):
-                for file in folder.rglob("*.py"):
-                    parts = file.relative_to(folder.parent).with_suffix("").parts
-                    names.append(".".join(parts).removesuffix(".__init__"))
-        return names
+#: The top-level packages that the patterns select from.
+INSTRUMENTED = ("raftify", "examples")
+#: By the name of its function, the module of a target and a pattern for the modules whose branches
+#: guide the fuzzer. Instrumented code is slow, and other modules would hide the progress.
+TARGETS = {
+    "session_entries": ("sessions", r"raftify\.sessions"),
+    "session_table": ("sessions", r"raftify\.sessions"),
+    "machines": ("examples", r"^examples\.(?!support)"),
+    "administration": ("cluster", r"raftify\.(cluster|peers)|_handlers|loop\.(conf|prop)"),
+    "answers": ("cluster", r"raftify\.(client|cluster|peers)|remote_node"),
+    "handle": ("own_network", r"transport\.(own_network|incoming|protocol)"),
+    "protobuf": ("wire", r"raftify\.(wire|peers)|confchange_codec"),
+    "metadata": ("wire", r"protocol\.handshake|raftify\.peers"),
+    "core": ("wire", r"raftify\.core"),
+    "command_line": ("responses", r"cli\.|wire\.report|cluster_status"),
+    "snapshots": ("files", r"raftify\.sessions|backup_file|_receiver"),
+    "certificates": ("files", r"connection\.authority|config\.secret"),
+}
 
 
-TARGETS = Targets(
-    package="tests.robustness.fuzz",
-    instrumented=("raftify", "examples"),
-    by_name={
-        "session_entries": ("sessions", r"raftify\.sessions"),
-        "session_table": ("sessions", r"raftify\.sessions"),
-        "machines": ("examples", r"^examples\.(?!support)"),
-        "administration": ("cluster", r"raftify\.(cluster|peers)|_handlers|loop\.(conf|prop)"),
-        "answers": ("cluster", r"raftify\.(client|cluster|peers)|remote_node"),
-        "handle": ("own_network", r"transport\.(own_network|incoming|protocol)"),
-        "protobuf": ("wire", r"raftify\.(wire|peers)|confchange_codec"),
-        "metadata": ("wire", r"protocol\.handshake|raftify\.peers"),
-        "core": ("wire", r"raftify\.core"),
-        "command_line": ("responses", r"cli\.|wire\.report|cluster_status"),
-        "snapshots": ("files", r"raftify\.sessions|backup_file|_receiver"),
-        "certificates": ("files", r"connection\.authority|config\.secret"),
-    },
-)
+def load_target(name: str) -> Callable[[Random], None]:
+    """Import a target. The fuzzer can instrument only modules that are not imported yet."""
+    module = import_module(f"tests.robustness.fuzz.{TARGETS[name][0]}")
+    target: Callable[[Random], None] = getattr(module, name)
+    return target
+
+
+def module_names() -> list[str]:
+    """Return the names of all modules of `INSTRUMENTED`, without importing one."""
+    names = []
+    for package in INSTRUMENTED:
+        spec = find_spec(package)
+        assert spec is not None
+        for folder in map(Path, spec.submodule_search_locations or ()):
+            for file in folder.rglob("*.py"):
+                parts = file.relative_to(folder.parent).with_suffix("").parts
+                names.append(".".join(parts).removesuffix(".__init__"))
+    return names

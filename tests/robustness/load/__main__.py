@@ -3,15 +3,13 @@
 It has a cluster of three members and a client process. The client writes and reads at a fixed rate.
 The members create snapshots and compact their logs every few seconds. In the last sixth of the
 time, one member after the other is killed or stopped, and restarted. Every few seconds, the program
-records memory, disk usage, descriptors, threads and tasks of the client and of each member with its
-child processes.
+records memory, disk usage, descriptors, threads and tasks of the client and of each member.
 
-It writes load-WORKLOAD.csv and .txt to bench-results. It exits with code 1 if
+It writes load.csv and load.txt to bench-results. It exits with code 1 if
 
 - a resource leak was detected (see `tests/robustness/load/growth.py`),
 - a read returned a wrong value (see `tests/robustness/load/register_checker.py`),
 - an acknowledged write is missing at the end, or its key cannot be read,
-- a further check of the workload failed,
 - a member created too few snapshots,
 - the states of the nodes differ,
 - a node exited unexpectedly or with a wrong code, or
@@ -37,12 +35,12 @@ from pathlib import Path
 from typing import Any
 
 from examples.support.children import Child, Children, free_ports
+from raftify.client import create_client
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness import process_metrics
 from tests.robustness.load.growth import MIN_SAMPLES, Finding, judge, judge_restarts
 from tests.robustness.load.samples import SampleFile
 from tests.robustness.load.traffic import Traffic
-from tests.robustness.load.workloads import Machine, Workload
 from tests.robustness.process_metrics import Sample
 from tests.support.arguments import count, positive
 
@@ -61,6 +59,7 @@ _RECOVERY_SECONDS = 40.0
 #: The intervals vary, because a multiple of the time between snapshots would hide the log's cycle.
 _SAMPLE_INTERVAL = 10.0
 _STEADY_FRACTION = 5 / 6
+_WRITE_TIMEOUT = 20.0
 
 
 @dataclass
@@ -70,7 +69,6 @@ class LoadTest:
     directory: Path
     children: Children
     samples: SampleFile
-    workload: Workload
     settings: dict[str, float]
     traffic: Traffic | None = None
     nodes: dict[str, Child] = field(default_factory=dict)
@@ -94,11 +92,12 @@ class LoadTest:
 
     async def start(self, name: str) -> None:
         """Start a node and wait until it responds."""
-        arguments = self.workload.member(self.addresses[name], list(self.addresses.values()))
-        arguments += ["--raft-addr", self.addresses[name], "--settings", json.dumps(self.settings)]
+        arguments = ["--raft-addr", self.addresses[name], "--settings", json.dumps(self.settings)]
         arguments += ["--log-dir", str(self.directory / name)]
+        if name != _NODES[0]:
+            arguments += ["--peer-addr", self.addresses[_NODES[0]]]
         log = self.directory / f"{name}.txt"
-        node = await self.children.spawn(*arguments, log=log)
+        node = await self.children.spawn("tests.robustness.chaos.node", *arguments, log=log)
         await node.call("state")
         self.nodes[name] = node
 
@@ -106,9 +105,8 @@ class LoadTest:
         """Record the metrics of all running nodes."""
         for name, node in list(self.nodes.items()):
             metrics = await node.call("vitals")
-            pids = process_metrics.with_descendants(node.pid)
             self.samples.add(
-                self._measure(seconds, phase, name, pids, metrics, self.directory / name)
+                self._measure(seconds, phase, name, node.pid, metrics, self.directory / name)
             )
             if phase == "steady":
                 self.snapshots[name].add((await node.call("state"))["snapshot"])
@@ -122,24 +120,24 @@ class LoadTest:
         async with self.traffic.paused():
             await self.sample_nodes(seconds, phase)
             metrics = {"tasks": len(asyncio.all_tasks()), "objects": len(gc.get_objects())}
-        client = self._measure(seconds, phase, "client", [os.getpid()], metrics, None)
+        client = self._measure(seconds, phase, "client", os.getpid(), metrics, None)
         self.samples.add(
             Sample(**{**asdict(client), "writes": writes, "p50_ms": p50, "p99_ms": p99})
         )
 
     def _measure(
-        self, seconds: float, phase: str, who: str, pids: list[int], metrics: dict[str, int],
+        self, seconds: float, phase: str, who: str, pid: int, metrics: dict[str, int],
         directory: Path | None,
     ) -> Sample:  # fmt: skip
-        memory, resident = map(sum, zip(*map(process_metrics.memory_of, pids), strict=True))
+        memory, resident = process_metrics.memory_of(pid)
         return Sample(
             seconds=round(seconds, 1),
             phase=phase,
             who=who,
             memory_kib=memory,
             resident_kib=resident,
-            descriptors=sum(map(process_metrics.descriptors_of, pids)),
-            threads=sum(map(process_metrics.threads_of, pids)),
+            descriptors=process_metrics.descriptors_of(pid),
+            threads=process_metrics.threads_of(pid),
             tasks=metrics["tasks"],
             objects=metrics["objects"],
             disk_kib=process_metrics.disk_kib(directory) if directory else 0,
@@ -211,24 +209,23 @@ def print_progress(test: LoadTest, seconds: float, phase: str) -> None:
     latest = {s.who: f"{s.memory_kib / 1024:.0f}" for s in test.samples.latest.values()}
     last = test.samples.latest["client"]
     print(  # noqa: T201 - it is a program
-        f"{test.workload.name:12} {seconds:6.0f} s {phase:8} writes {last.writes:,} "
+        f"{seconds:6.0f} s {phase:8} writes {last.writes:,} "
         f"p50 {last.p50_ms:.1f} ms "
         f"p99 {last.p99_ms:.1f} ms MiB {latest} errors {dict(test.traffic.errors)}",
         flush=True,
     )
 
 
-async def run(workload: Workload, arguments: argparse.Namespace, work: Path) -> list[str]:
+async def run(arguments: argparse.Namespace, work: Path) -> list[str]:
     """Run the test and return all errors."""
     arguments.results.mkdir(parents=True, exist_ok=True)
     async with Children() as children:
-        with SampleFile(arguments.results / f"load-{workload.name}.csv") as samples:
-            test = LoadTest(work, children, samples, workload, {**SETTINGS, "tick_interval": 0.1})
+        with SampleFile(arguments.results / "load.csv") as samples:
+            test = LoadTest(work, children, samples, {**SETTINGS, "tick_interval": 0.1})
             await test.start_cluster()
-            async with workload:
-                await workload.connect(list(test.addresses.values()))
+            async with create_client([*test.addresses.values()], timeout=_WRITE_TIMEOUT) as client:
                 test.traffic = Traffic(
-                    workload,
+                    client,
                     lambda: list(test.nodes.values()),
                     writes=arguments.writes,
                     reads=arguments.reads,
@@ -242,25 +239,22 @@ async def run(workload: Workload, arguments: argparse.Namespace, work: Path) -> 
                     with suppress(asyncio.CancelledError):
                         await load
                 await test.traffic.read_all()
-                errors, features = await workload.finish()
                 test.differ = await test.difference()
-            return report(test, arguments, last, errors, features)
+            return report(test, arguments, last)
 
 
-def report(
-    test: LoadTest, arguments: argparse.Namespace, last: str, errors: list[str], features: str
-) -> list[str]:
-    """Print and store the result. `errors` and `features` are from `Workload.finish`."""
+def report(test: LoadTest, arguments: argparse.Namespace, last: str) -> list[str]:
+    """Print and store the result, and return all errors."""
     assert test.traffic is not None
     results: Path = arguments.results
     samples = test.samples.read()
     traffic = test.traffic
     title = (
-        f"{test.workload.name}: {arguments.minutes:g} minutes, {traffic.done['write']:,} writes, "
-        f"{traffic.done['read']:,} reads, {features and features + ', '}{test.restarts} restarts"
+        f"{arguments.minutes:g} minutes, {traffic.done['write']:,} writes, "
+        f"{traffic.done['read']:,} reads, {test.restarts} restarts"
     )
     steady, after = judge(samples), judge_restarts(samples, last)
-    errors = [*errors, *(str(f) for f in (*steady, *after) if f.grown)]
+    errors = [str(f) for f in (*steady, *after) if f.grown]
     errors += check_load(samples, test.traffic, test.snapshots)
     errors += [*client_errors(test.traffic, test.steady_errors, test.differ), *test.exits]
     lines = [
@@ -272,7 +266,7 @@ def report(
     lines += ["", f"failed operations: {dict(traffic.errors) or 'none'}", ""]
     lines += [f"FAILED {title}", *errors] if errors else [f"OK {title}"]
     text = "\n".join(lines)
-    (results / f"load-{test.workload.name}.txt").write_text(text + "\n")
+    (results / "load.txt").write_text(text + "\n")
     print(text)  # noqa: T201 - it is a program
     return errors
 
@@ -314,10 +308,10 @@ def client_errors(traffic: Traffic, steady_errors: dict[str, int], differ: str) 
     return [*errors, differ] if differ else errors
 
 
-def main(workload: Workload, package: str) -> int:
-    """Run the test, and return the exit status. `package` is the name of the program."""
+def main() -> int:
+    """Run the test, and return the exit status."""
     parser = argparse.ArgumentParser(
-        prog=f"python -m {package}",
+        prog=f"python -m {__package__}",
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -332,8 +326,8 @@ def main(workload: Workload, package: str) -> int:
         tempfile.TemporaryDirectory(prefix="load-", dir=arguments.results) as work,
         asyncio.Runner(loop_factory=new_event_loop) as runner,
     ):
-        return 1 if runner.run(run(workload, arguments, Path(work))) else 0
+        return 1 if runner.run(run(arguments, Path(work))) else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(Machine(), __package__))
+    sys.exit(main())

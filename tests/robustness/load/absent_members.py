@@ -18,7 +18,6 @@ from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.load.__main__ import SETTINGS, LoadTest
 from tests.robustness.load.growth import MIN_SAMPLES, judge
 from tests.robustness.load.samples import SampleFile
-from tests.robustness.load.workloads import Machine
 from tests.robustness.state_machine import Write
 from tests.support.arguments import positive
 
@@ -32,7 +31,7 @@ async def run(minutes: float, directory: Path, results: Path) -> list[str]:
     loop = asyncio.get_running_loop()
     async with Children() as children:
         with SampleFile(results / "absent.csv") as samples:
-            test = LoadTest(directory, children, samples, Machine(), SETTINGS)
+            test = LoadTest(directory, children, samples, SETTINGS)
             await test.start_cluster()
             remaining, *absent = test.nodes
             for name in absent:

@@ -1,15 +1,15 @@
-"""The checks of the load test find lost writes, unreadable keys and incomplete watches."""
+"""The checks of the load test find lost writes and unreadable keys."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 from typing import cast
+from unittest.mock import Mock
 
 from examples.support.children import Child, ChildFailed
 from tests.robustness.load.__main__ import client_errors
 from tests.robustness.load.traffic import Traffic
-from tests.robustness.load.workloads import Machine
 
 
 class FakeNode:
@@ -30,7 +30,7 @@ class FakeNode:
 def traffic_on(values: dict[str, str], failures: dict[str, int]) -> Traffic:
     """Return a load generator with acknowledged writes of "1" to the keys "a" and "b"."""
     node = cast("Child", FakeNode(values, failures))
-    traffic = Traffic(Machine(), lambda: [node], writes=1, reads=1, source=random.Random(1))
+    traffic = Traffic(Mock(), lambda: [node], writes=1, reads=1, source=random.Random(1))
     for key in ("a", "b"):
         traffic.expected.begin(key, "1")
         traffic.expected.acknowledge(key, "1", 0, 1)

@@ -1,4 +1,4 @@
-"""Generates the operations of a workload at a fixed rate."""
+"""Generates writes and reads at a fixed rate."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ from time import perf_counter
 
 from benchmarks.load import percentile
 from examples.support.children import Child, ChildFailed
+from raftify.client import RaftServiceClient
 from raftify.errors import RaftifyError
 from tests.robustness.load.register_checker import RegisterChecker
-from tests.robustness.load.workloads import Workload
+from tests.robustness.state_machine import Write
 
 KEYS = 250
 VALUE_CHARACTERS = (50, 800)
@@ -21,8 +22,7 @@ VALUE_CHARACTERS = (50, 800)
 _MAX_CONCURRENT = 2000
 _READ_TIMEOUT = 10.0
 _PAUSE_TIMEOUT = 5.0
-_WRITES_PER_FEATURE_USE = 40
-#: Operations start in batches, because three clusters must fit on two slow cores.
+#: Operations start in batches, because the test must fit on two slow cores.
 _BATCH_INTERVAL = 0.25
 #: Time limit for reading every key once at the end, including retries, in seconds.
 _FINAL_READ_TIMEOUT = 120.0
@@ -33,7 +33,7 @@ class Traffic:
     """An open-loop load generator: it starts operations at a fixed rate, however long each takes.
 
     Args:
-        workload: executes all operations except the reads.
+        client: executes the writes.
         nodes: returns the nodes that currently serve reads.
         writes: number of writes per second.
         reads: number of reads per second.
@@ -42,7 +42,7 @@ class Traffic:
 
     def __init__(
         self,
-        workload: Workload,
+        client: RaftServiceClient,
         nodes: Callable[[], list[Child]],
         *,
         writes: int,
@@ -55,12 +55,10 @@ class Traffic:
         self.expected = RegisterChecker()
         #: Keys that could not be read at the end, so that their writes may be lost.
         self.unread: list[str] = []
-        self._workload = workload
+        self._client = client
         self._nodes = nodes
         #: Operations per second of each kind.
         self.rates: dict[str, float] = {"write": writes, "read": reads}
-        if workload.has_features:
-            self.rates["feature use"] = writes / _WRITES_PER_FEATURE_USE
         self._random = source
         self._running: set[asyncio.Task[None]] = set()
         self._started = 0
@@ -77,7 +75,7 @@ class Traffic:
                 for kind, rate in self.rates.items():
                     while started[kind] < rate * elapsed and not self._is_paused:
                         started[kind] += 1
-                        self._start_operation(kind, started[kind])
+                        self._start_operation(kind)
                 await asyncio.sleep(_BATCH_INTERVAL)
         finally:
             await asyncio.gather(*self._running)
@@ -93,14 +91,11 @@ class Traffic:
         finally:
             self._is_paused = False
 
-    def _start_operation(self, kind: str, number: int) -> None:
+    def _start_operation(self, kind: str) -> None:
         if len(self._running) >= _MAX_CONCURRENT:
             self.errors["skipped: too many concurrent operations"] += 1
             return
-        if kind == "feature use":
-            task = asyncio.create_task(self._use_features(number))
-        else:
-            task = asyncio.create_task(self._write() if kind == "write" else self._read())
+        task = asyncio.create_task(self._write() if kind == "write" else self._read())
         self._running.add(task)
         task.add_done_callback(self._running.discard)
 
@@ -115,7 +110,7 @@ class Traffic:
         value = f"{self._started}-".ljust(length, "v")
         self.expected.begin(key, value)
         try:
-            await self._workload.write(key, value)
+            await self._client.propose(Write.put(key, value))
         except RaftifyError as error:
             self.errors[f"write: {type(error).__name__}"] += 1
         else:
@@ -123,14 +118,6 @@ class Traffic:
             self.expected.acknowledge(key, value, start, end)
             self.done["write"] += 1
             self.latencies.append(1000 * (end - start))
-
-    async def _use_features(self, number: int) -> None:
-        try:
-            await self._workload.use_features(number)
-        except RaftifyError as error:
-            self.errors[f"feature use: {type(error).__name__}"] += 1
-        else:
-            self.done["feature use"] += 1
 
     async def _read(self) -> None:
         if await self._read_key(self._key()):

@@ -17,7 +17,7 @@ KINDS = {
 }
 
 
-def load_run(module: str) -> RunSeed:
-    """Return the function that runs one seed of a kind, by its module."""
-    run_seed: RunSeed = import_module(module).run_seed
+def load_run(kind: str) -> RunSeed:
+    """Return the function that runs one seed of a kind."""
+    run_seed: RunSeed = import_module(KINDS[kind]).run_seed
     return run_seed

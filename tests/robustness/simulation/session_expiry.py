@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from random import Random
 
-from raftify.errors.sessions import EXPIRY_INTERVAL, SESSION_TTL
+from raftify.sessions import EXPIRY_INTERVAL, SESSION_TTL
 from raftify.testing.fault_injection.context import Actor, sleep_until_end
 
 #: Mean seconds between two jumps of a clock.

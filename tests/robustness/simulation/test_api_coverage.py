@@ -34,7 +34,7 @@ EXCEPTIONS = {
     (Raft, "state_machine"): "`read` passes the same object to its function",
     (Raft, "session"): "tests/api/test_sessions.py calls it",
     (RaftServiceClient, "get_peers"): "it returns the peers of `get_cluster_view`",
-    (RaftServiceClient, "addresses"): "only the tools and an add-on use it",
+    (RaftServiceClient, "addresses"): "only the tools use it",
     (RaftServiceClient, "request_id"): "SimulatedCluster.ticket calls it",
 }
 

@@ -1,4 +1,4 @@
-"""A pytest plugin with the settings and the fixtures of all tests, also those of an add-on."""
+"""A pytest plugin with the settings and the fixtures of all tests."""
 
 from __future__ import annotations
 

@@ -160,16 +160,3 @@ def test_full_fault_run_is_the_same_in_another_process() -> None:
     ]
     digests = {line for run in runs for line in run.splitlines() if line.startswith("digest")}
     assert len(digests) == 1
-
-
-def test_the_id_of_a_stream_depends_only_on_the_seed() -> None:
-    ids: list[str] = []
-
-    async def scenario(cluster: SimulatedCluster[Constant]) -> None:
-        await cluster.start(1)
-        node = await cluster.leader()
-        ids.append(node.runtime._new_stream_id())
-
-    for _ in range(2):
-        simulate(scenario, machine=Constant, seed=1)
-    assert ids[0] == ids[1]

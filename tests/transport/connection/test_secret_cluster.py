@@ -72,11 +72,7 @@ async def test_the_variable_protects_a_node_and_stays_out_of_its_files(
         assert await asyncio.to_thread(main, status) == 3
         async with create_client(options["cluster"], secret=OLD) as client:
             assert await client.propose(b"entry") == b"entry:1"
-    check_no_secret_is_stored(tmp_path)
-
-
-def check_no_secret_is_stored(directory: Path) -> None:
-    files = contents_of(directory)
+    files = contents_of(tmp_path)
     assert files
     assert not [
         content for content in files if OLD.encode() in content or b"PRIVATE KEY" in content

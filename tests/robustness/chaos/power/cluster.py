@@ -77,9 +77,8 @@ class PowerVolume(Directory):
 
 @dataclass(kw_only=True)
 class PowerCluster(Cluster):
-    """Machines that run the module `member`. `events` counts what the faults have done."""
+    """Machines that run `member.py`. `events` counts what the faults have done."""
 
-    member: str
     disks: Child
     random: Random
     events: Counter[str] = field(default_factory=Counter)
@@ -119,7 +118,7 @@ class PowerCluster(Cluster):
 
     async def _spawn(self, machine: Machine, settings: dict[str, Any]) -> Child:
         child = await self.children.spawn(
-            self.member,
+            "tests.robustness.chaos.power.member",
             "--address", machine.address,
             "--cluster", *(m.address for m in self.machines.values()),
             "--data-dir", str(machine.log_dir),

@@ -160,7 +160,7 @@ async def _use_damaged_member(context: PowerContext, victim: Machine) -> None:
         async with asyncio.TaskGroup() as group:
             watching = group.create_task(_fail_at_exit(victim))
             await cluster.wait_recovered()
-            # A member that is rebuilding its state may refuse to lead.
+            # The damage can end the member at any time, also during the transfer.
             with suppress(ChildFailed, NotRecovered):
                 await context.make_leader(victim)
                 cluster.events["damaged leaders"] += 1

@@ -25,26 +25,13 @@ class PowerRun(ChaosRun):
 
     It checks all data of all members after each fault. At the end of the run, a later fault could
     have replaced the wrong data of one member.
-
-    Args:
-        store: the name of the store in the report.
-        member: the module of a member's process.
     """
 
     def __init__(
-        self,
-        store: str,
-        member: str,
-        size: int,
-        directory: Path,
-        *,
-        seed: int,
-        say: Callable[[str], None],
+        self, size: int, directory: Path, *, seed: int, say: Callable[[str], None]
     ) -> None:
         super().__init__(size, NamespaceNetwork(), PowerVolume, directory, seed=seed, say=say)
-        self.findings.store = store
-        self._member = member
-        self._random.seed(f"{seed}-{size}-{store}")
+        self._random.seed(f"{seed}-{size}-power")
 
     def _plan(self, cycles: int, only: str) -> list[str]:
         """Each fault occurs `cycles` times."""
@@ -63,7 +50,6 @@ class PowerRun(ChaosRun):
             partial(PowerVolume, disks=disks),
             self._directory,
             children,
-            member=self._member,
             disks=disks,
             random=self._random,
             events=self.findings.events,
@@ -71,7 +57,7 @@ class PowerRun(ChaosRun):
 
     async def _run_on(self, cluster: Cluster, names: Sequence[str]) -> None:
         await cluster.form(self.findings.size)
-        # A store need not accept plain entries, so all clients write through their member.
+        # All clients write through their member, which makes some of the entries large.
         await self._run_faults(cluster, Workload(cluster, None, self._random), names)
 
     async def _inject(self, context: RunContext, name: str) -> None:

@@ -12,37 +12,32 @@ from random import Random
 import pytest
 
 from examples.support.children import TOP
-from tests.robustness.chaos.__main__ import Suite
 from tests.robustness.chaos.power.faults import flip_bit
 
 
-def run_chaos(suite: Suite, results: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", suite.package, "--results", str(results)]
+def run_chaos(results: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "tests.robustness.chaos", "--results", str(results)]
     return subprocess.run(
         [*command, *arguments], cwd=TOP, capture_output=True, text=True, check=False, timeout=170
     )
 
 
-def check_power_cut_of_all_members(suite: Suite, results: Path) -> None:
+@pytest.mark.real
+@pytest.mark.timeout(180)
+def test_acknowledged_writes_survive_a_power_cut_of_all_members(tmp_path: Path) -> None:
     """Three real processes lose all data that they have not synced. It needs root and /dev/fuse."""
-    result = run_chaos(suite, results, "--only", "power cut of all: writes")
+    result = run_chaos(tmp_path, "--only", "power cut of all: writes")
     if result.returncode == 2 and "cannot test power cuts" in result.stdout:
         pytest.skip(result.stdout.strip())
     assert result.returncode == 0, result.stdout + result.stderr
-    summary = json.loads((results / f"{suite.report}.json").read_text())["summary"]
+    summary = json.loads((tmp_path / "chaos.json").read_text())["summary"]
     assert summary["faults"] == 1
     assert summary["writes acknowledged"] > 100
 
 
 @pytest.mark.real
-@pytest.mark.timeout(180)
-def test_acknowledged_writes_survive_a_power_cut_of_all_members(tmp_path: Path) -> None:
-    check_power_cut_of_all_members(Suite(), tmp_path)
-
-
-@pytest.mark.real
 def test_the_program_fails_if_it_cannot_cut_the_power(tmp_path: Path) -> None:
-    result = run_chaos(Suite(), tmp_path, "--network", "proxy")
+    result = run_chaos(tmp_path, "--network", "proxy")
     assert result.returncode == 2
     assert "cannot test power cuts" in result.stdout
 

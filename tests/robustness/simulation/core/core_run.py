@@ -87,6 +87,8 @@ class CoreNode:
         self.start_count += 1
         self.stored = self.disk.log.copy()
         previous, self.applied = self.applied, self.stored.latest.metadata.index
+        if self.applied and self.start_count % 2:
+            self._resume(min(previous, self.stored.initial_state().hard_state.commit))
         self._in_flight: deque[Ready] = deque()
         self._to_apply: deque[Entry] = deque()
         self._started_snapshot = Snapshot()
@@ -109,23 +111,20 @@ class CoreNode:
         self.raw = RawNode(config, self.stored, random=self._random)
         if not self.applied:
             self.raw.assign_id(self.id)
-        elif self.start_count % 2:
-            self._resume(min(previous, self.raw.committed))
         self._run.invariants.on_start(self)
         if self.applied:
             self._run.invariants.on_restore(self, self.applied)
 
     def _resume(self, index: int) -> None:
-        """Keep the state up to `index`, like a persistent state machine.
+        """Keep the state up to `index`, like a state machine on a disk.
 
         This driver stores the membership only in snapshots, so it must apply each change again.
         """
         while self.applied < index:
-            (entry,) = self.raft.raft_log.slice(self.applied + 1, self.applied + 2)
+            (entry,) = self.stored.entries(self.applied + 1, self.applied + 2)
             if entry.entry_type is not EntryType.NORMAL:
                 break
             self.applied += 1
-        self.raw.resume_applied(self.applied)
 
     def call(self, method: Callable[[], object]) -> None:
         """Call a method of the core that may reject the request, and check the invariants."""

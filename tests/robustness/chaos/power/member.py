@@ -1,4 +1,4 @@
-"""The process of one member of any store. It is controlled by commands on its standard input.
+"""The process of one member. It is controlled by commands on its standard input.
 
 It has the commands of `chaos/node.py` that the power faults use, and the same exit codes. Unlike
 that program, it starts as the programs of users do: with the same call in every situation.
@@ -8,31 +8,24 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import base64
 import faulthandler
-import hashlib
 import json
 import logging
 import sys
-from collections.abc import Awaitable
-from typing import Any, TypeVar
+from typing import Any
 
 from examples.support.children import Handler, serve_commands
-from raftify import new_event_loop
-from raftify.errors import DeadlineExceeded
+from raftify import Raft, new_event_loop
 from tests.robustness.chaos.exit_codes import exit_code
 from tests.robustness.chaos.node import make_config
-from tests.robustness.chaos.stores import OpenStore, Request, Store, open_state_machine
-
-T = TypeVar("T")
+from tests.robustness.chaos.state_machine import Registers
 
 
 class Commands:
     """The commands that the parent process can send."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._raft = store.raft
+    def __init__(self, raft: Raft[Registers]) -> None:
+        self._raft = raft
         self._was_ready = False
 
     def table(self) -> dict[str, Handler]:
@@ -51,23 +44,17 @@ class Commands:
         return self._raft.admin.inspect().as_dict()
 
     async def get(self, key: str, timeout: float) -> str | None:
-        return await _within(timeout, self._store.get(key))
+        """Return the value of a key by a linearizable read; None if it does not exist."""
+        await self._raft.read_index(timeout=timeout)
+        return self._raft.state_machine().values.get(key)
 
     async def propose(self, entry: str, timeout: float) -> str:
-        return json.dumps(await _within(timeout, self._store.write(Request(*json.loads(entry)))))
+        return (await self._raft.propose(_padded(entry).encode(), timeout=timeout)).decode()
 
     async def dump(self) -> dict[str, Any]:
-        """Return a digest of the state, and how often each write was applied."""
-        data, counts = await self._store.dump()
-        sorted_counts = sorted(counts.items())
-        times: dict[str, bytearray] = {}
-        for (client, number), count in sorted_counts:
-            of_client = times.setdefault(client, bytearray())
-            of_client += bytes(number - len(of_client)) + bytes([count])
-        return {
-            "digest": hashlib.sha256(repr((data, sorted_counts)).encode()).hexdigest(),
-            "times": {client: base64.b64encode(t).decode() for client, t in times.items()},
-        }
+        """Return `Registers.dump` after all committed entries."""
+        await self._raft.read_index()
+        return self._raft.state_machine().dump()
 
     async def snapshot(self) -> None:
         await self._raft.admin.make_snapshot()
@@ -82,27 +69,26 @@ class Commands:
         await self._raft.leave(timeout=timeout)
 
 
-async def _within(timeout: float, call: Awaitable[T]) -> T:
-    try:
-        async with asyncio.timeout(timeout) as limit:
-            return await call
-    except TimeoutError:
-        if not limit.expired():
-            raise
-        raise DeadlineExceeded(f"no result within {timeout:g} s") from None
+def _padded(entry: str) -> str:
+    """Make some entries of `Write` longer than a page, and a few too long for the tail file."""
+    _kind, _client, number, *_ = json.loads(entry)
+    if number % 50 == 0:
+        return entry + " " * 70_000
+    return entry + " " * 9_000 if number % 5 == 0 else entry
 
 
-async def run(open_store: OpenStore, arguments: argparse.Namespace) -> None:
-    async with open_store(
+async def run(arguments: argparse.Namespace) -> None:
+    async with Raft.open(
+        Registers(),
         address=arguments.address,
         cluster=arguments.cluster,
         data_dir=arguments.data_dir,
         config=make_config(json.loads(arguments.settings)),
-    ) as store:
-        await serve_commands(Commands(store).table())
+    ) as raft:
+        await serve_commands(Commands(raft).table())
 
 
-def main(open_store: OpenStore) -> int:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--address", required=True)
     parser.add_argument("--cluster", nargs="+", required=True)
@@ -114,7 +100,7 @@ def main(open_store: OpenStore) -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            runner.run(run(open_store, arguments))
+            runner.run(run(arguments))
         except Exception as error:
             logging.getLogger("node").exception("the node failed")
             return exit_code(error)
@@ -122,4 +108,4 @@ def main(open_store: OpenStore) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(open_state_machine))
+    sys.exit(main())

@@ -1,1 +1,0 @@
-"""The comparison of replicated objects with other systems."""

@@ -1,1 +1,0 @@
-"""The benchmark for the pause of an upgrade."""

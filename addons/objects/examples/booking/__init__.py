@@ -1,1 +1,0 @@
-"""A booking service with timers, effects and idempotency keys; see README.md."""

@@ -1,1 +1,0 @@
-"""The subclasses of `State` from which a program derives its own classes."""
