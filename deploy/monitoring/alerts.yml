@@ -44,10 +44,9 @@ groups:
         annotations:
           summary: The leader changes often
           description: Check the network, the disks and the duration of snapshots, or increase the election timeout.
-      # Other alerts cover the excluded kinds, the last one in the rules of the add-on. One absent
-      # member is not critical.
+      # Other alerts cover the excluded kinds. One absent member is not critical.
       - alert: RaftifyNodeProblem
-        expr: raftify_problem{kind!~"leader|silent_member|pause_of_jobs"} == 1
+        expr: raftify_problem{kind!~"leader|silent_member"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:

@@ -30,11 +30,11 @@ async def started(*command: str | Path) -> AsyncIterator[Process]:
         await process.communicate(b"\n")
 
 
-async def run(*command: str | Path, stdin: str = "", succeeds: bool | None = True) -> str:
-    """Return the output of a program. Check its exit code unless `succeeds` is None."""
+async def run(*command: str | Path, stdin: str = "") -> str:
+    """Return the output of a program, which must succeed."""
     async with started(*command) as process:
         output = (await process.communicate(stdin.encode()))[0].decode().strip()
-    assert succeeds in (None, process.returncode == 0), f"{command}\n{output}"
+    assert process.returncode == 0, f"{command}\n{output}"
     return output
 
 

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 import raftify
-from tests.external.operations.machines import DEPLOY, KEY_SET_FILE, ROOT, Site
+from tests.external.operations.machines import DEPLOY, KEY_SET_FILE, ROOT, STORE_FILE, Site
 from tests.external.operations.runbooks import (
     BY_NAME,
     DEPLOYMENT,
@@ -45,9 +45,7 @@ def exports(name: str, variables: Mapping[str, str]) -> str:
 
 
 class Cluster:
-    def __init__(self, site: Site, size: int, *, addition: str = "") -> None:
-        """`addition` is the text that the operator has appended to cluster.sh."""
-        self._addition = addition
+    def __init__(self, site: Site, size: int) -> None:
         self.site, self.home = site, site.operator.root
         self.nodes = [f"node{i}" for i in range(1, size + 1)]
         programs, libraries = site.root / "bin", site.root / "libraries"
@@ -76,7 +74,7 @@ class Cluster:
         """Run commands in the operator's folder. `settings` is added to its cluster.sh."""
         text = (DEPLOY / "systemd/cluster.sh").read_text()
         text = re.sub(r"(?m)^NODES=.*", f'NODES="{nodes or " ".join(self.nodes)}"', text)
-        (self.home / "cluster.sh").write_text(text + self._addition + settings)
+        (self.home / "cluster.sh").write_text(text + settings)
         return self.site.operator.run(f"source cluster.sh\n{commands}", code=code)
 
     def follow(
@@ -152,12 +150,12 @@ class Cluster:
         return version
 
     def build_app(self) -> str:
-        """Build a wheel with the empty module `bank`. Returns its name."""
+        """Build a wheel with the module `store`. Returns its name."""
         (source := self.site.root / "app").mkdir(exist_ok=True)
-        (source / "bank.py").touch()
+        shutil.copy(STORE_FILE, source)
         (source / "pyproject.toml").write_text(_APP)
         self.build(source)
-        return "bank-1-py3-none-any.whl"
+        return "store-1-py3-none-any.whl"
 
     def build(self, source: Path) -> None:
         """Build the wheel of a project into the operator's folder."""
@@ -177,13 +175,6 @@ class Cluster:
         shown = re.findall(r"(?m)^healthy: .*", _GUIDE)[0]
         check_output(self.follow("create"), f"...{re.sub('[0-9]', '...', shown)}...")
 
-    def connect_program(self, page: Path) -> str:
-        """Run the `hello.py` of a page on the operator's machine, and return its output."""
-        text = page.read_text()
-        (program,) = re.findall(r"(?s)```python\n(# hello.py\n.*?)```", text)
-        (variable,) = re.findall(r"`(RAFTIFY_SECRET_FILE=\w+)`", text)
-        return self.site.operator.run(f"{variable} python << 'END'\n{program}END")
-
     def check_installation(self, node: str) -> None:
-        """Check that a machine has the module `bank`, and the settings of the operator."""
-        self.shell(f"ssh {node} /opt/raftify/bin/python -m bank && exec 3< /dev/tcp/{node}/7181")
+        """Check that a machine has the module `store`, and the settings of the operator."""
+        self.shell(f"ssh {node} /opt/raftify/bin/python -m store && exec 3< /dev/tcp/{node}/7181")

@@ -17,20 +17,16 @@ import yaml
 
 from tests.external.operations.machines import (
     DEPLOY,
-    KEY_SET,
     KEY_SET_FILE,
     ROOT,
+    STORE_FILE,
     Machine,
     Site,
 )
 
-
-def instructions_of(containerfile: Path) -> list[tuple[str, str]]:
-    return re.findall(r"(?m)^([A-Z]+) (.*)", containerfile.read_text().replace("\\\n", ""))
-
-
 COMPOSE, KUBERNETES = DEPLOY / "container/compose.yaml", DEPLOY / "kubernetes/raftify.yaml"
-INSTRUCTIONS = instructions_of(DEPLOY / "container/Containerfile")
+_CONTAINERFILE = (DEPLOY / "container/Containerfile").read_text().replace("\\\n", "")
+INSTRUCTIONS = re.findall(r"(?m)^([A-Z]+) (.*)", _CONTAINERFILE)
 GUIDE = (ROOT / "docs/operations/containers.md").read_text()
 IMAGE = dict(INSTRUCTIONS)
 IMAGE_VARIABLES = dict(text.split("=", 1) for name, text in INSTRUCTIONS if name == "ENV")
@@ -49,25 +45,18 @@ def run(program: str, *arguments: str | Path, cwd: Path = ROOT) -> str:
     return result.stdout + result.stderr
 
 
-def run_first_stage(
-    instructions: list[tuple[str, str]], context: Path, source: Path, target: Path
-) -> None:
-    """Build an image with `source` as /src, and `target` as /opt/raftify."""
-    for name, text in instructions[1:]:
+def install_image(folders: pytest.TempPathFactory) -> Path:
+    """Run the first stage of the base image, and return its /opt/raftify. pip needs an index."""
+    source, target = folders.mktemp("source"), folders.mktemp("image")
+    for name, text in INSTRUCTIONS[1:]:
         if name == "FROM":
             break
         command = text.replace("/src", str(source)).replace("/opt/raftify", str(target))
         if name == "COPY":
             *files, to = command.split()
-            run("cp", "-r", *files, source / to, cwd=context)
+            run("cp", "-r", *files, source / to)
         if name == "RUN":
             run("sh", "-c", command, cwd=source)
-
-
-def install_image(folders: pytest.TempPathFactory) -> Path:
-    """Return the /opt/raftify of the base image. pip downloads the dependencies."""
-    target = folders.mktemp("image")
-    run_first_stage(INSTRUCTIONS, ROOT, folders.mktemp("source"), target)
     return target
 
 
@@ -78,18 +67,14 @@ def container_site(root: Path, installed: Path) -> Site:
     return Site(root)
 
 
-def mounts_of(manifest: Path) -> list[str]:
-    """Return the mounted folders of the pod at the end of a manifest."""
-    *_, workload = yaml.safe_load_all(manifest.read_text())
-    pod = workload["spec"].get("template", workload)
-    (container,) = pod["spec"]["containers"]
-    return [mount["mountPath"] for mount in container["volumeMounts"]]
-
-
 class Image:
-    """The base image and a Dockerfile of the guide, with `KeySet` in place of its classes."""
+    """The base image and a Dockerfile of the guide, with the modules of that guide.
 
-    def __init__(self, site: Site, dockerfile: str) -> None:
+    With `has_key_set`, `KeySet` takes the place of its state machine.
+    """
+
+    def __init__(self, site: Site, dockerfile: str, *, has_key_set: bool = True) -> None:
+        self._has_key_set = has_key_set
         self.site = site
         self.command = json.loads(IMAGE["CMD"])
         self.variables = dict(IMAGE_VARIABLES)
@@ -97,7 +82,7 @@ class Image:
         self.variables["PATH"] = f"{(site.root / 'bin').resolve()}:{PATH}"
         # A machine has its own /opt, but not its own root.
         self.variables["PYTHONPATH"] = f"{site.root}{IMAGE_VARIABLES['PYTHONPATH']}"
-        text = dockerfile.replace("/app", f"{site.root}/app").replace("store:HashStore", KEY_SET)
+        text = dockerfile.replace("/app", f"{site.root}/app")
         for line in text.splitlines():
             instruction, _, value = line.partition(" ")
             if instruction == "COPY":
@@ -110,10 +95,13 @@ class Image:
 
     def _copy_modules(self, folder: Path) -> None:
         folder.mkdir()
-        shutil.copy(KEY_SET_FILE, folder)
         (program,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE)
         (folder / "node.py").write_text(program)
-        (folder / "store.py").write_text("from key_set import KeySet as HashStore")
+        if self._has_key_set:
+            shutil.copy(KEY_SET_FILE, folder)
+            (folder / "store.py").write_text("from key_set import KeySet as HashStore")
+        else:
+            shutil.copy(STORE_FILE, folder)
 
     def start(self, machine: Machine, variables: dict[str, str]) -> None:
         """Start a container with a new IP address."""

@@ -25,6 +25,8 @@ DEPLOY = ROOT / "deploy"
 #: The state machine that `Site.writing` needs, and the file of its module.
 KEY_SET = "key_set:KeySet"
 KEY_SET_FILE = Path(__file__).with_name("key_set.py")
+#: The state machine of the guides.
+STORE_FILE = ROOT / "examples/memstore/store.py"
 # ssh can enter only namespaces that belong to the operator's user namespace.
 _OPERATOR = "unshare --map-root-user --mount"
 _OTHER = "unshare --mount --pid --kill-child"

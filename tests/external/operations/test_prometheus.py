@@ -7,7 +7,6 @@ import math
 import re
 import shutil
 import sys
-from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -40,15 +39,11 @@ def test_the_dashboard_is_the_output_of_the_grafana_sdk() -> None:
 
 
 async def test_each_alert_is_valid_and_passes_its_unit_test() -> None:
-    await run(require("promtool", INSTALL), "check", "config", DIRECTORY / "prometheus.yml")
-    await check_alerts(RULES, Path(__file__).with_name("alerts_test.yml"))
-
-
-async def check_alerts(rules: Path, tests: Path) -> None:
-    promtool = require("promtool", INSTALL)
-    await run(promtool, "check", "rules", "--lint-fatal", rules)
+    promtool, tests = require("promtool", INSTALL), Path(__file__).with_name("alerts_test.yml")
+    await run(promtool, "check", "config", DIRECTORY / "prometheus.yml")
+    await run(promtool, "check", "rules", "--lint-fatal", RULES)
     await run(promtool, "test", "rules", tests)
-    assert names_in(tests, "- alertname") == names_in(rules, "alert")
+    assert names_in(tests, "- alertname") == names_in(RULES, "alert")
 
 
 def names_in(file: Path, key: str) -> list[str]:
@@ -62,13 +57,13 @@ async def has_values(server: str, query: str) -> bool:
     return any(math.isfinite(float(row["value"][1])) for row in json.loads(text)["data"]["result"])
 
 
-def all_queries(directory: Path, metrics: Iterable[str]) -> list[str]:
+def all_queries() -> list[str]:
     """Return the queries of the dashboard and of the alerts, and one for each metric."""
-    panels = json.loads((directory / "dashboard.json").read_text())["panels"]
+    panels = json.loads(dashboard.FILE.read_text())["panels"]
     return [
         *(target["expr"] for panel in panels for target in panel["targets"]),
-        *re.findall(r"expr: (.*) (?:==|<|>) ", (directory / "alerts.yml").read_text()),
-        *(f'{{__name__=~"raftify_{name}(_sum)?"}}' for name in metrics),
+        *re.findall(r"expr: (.*) (?:==|<|>) ", RULES.read_text()),
+        *(f'{{__name__=~"raftify_{name}(_sum)?"}}' for name in METRICS),
     ]
 
 
@@ -115,7 +110,7 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
             Path(sys.executable).with_name("raftify-cli"), "backup", ",".join(ports),
             tmp_path / "backup", "--certs", authority.issue("operator", "admin"),
         )  # fmt: skip
-        queries = [query for query in all_queries(DIRECTORY, METRICS) if not PROBLEMS.match(query)]
+        queries = [query for query in all_queries() if not PROBLEMS.match(query)]
         await expect(*queries)
         await expect("absent(raftify_problem)")
         await expect("sum(raftify_committed_entries_total) >= 100 < 150")
