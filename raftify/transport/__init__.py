@@ -38,7 +38,7 @@ def connect(
     It connects at the first call, with `network` or else with gRPC. If `cluster_id` or `to_id` is
     given and does not match, the node rejects each call with PeerRejected.
     """
-    # Imported here so that the simulation can use the interface without loading gRPC.
+    # Imported here so that the import of `interface.py` does not load gRPC.
     from raftify.transport.outgoing import remote_node  # noqa: PLC0415 - see above
     from raftify.transport.own_network import call, remote  # noqa: PLC0415 - see above
 

@@ -54,6 +54,7 @@ async def test_a_client_writes_to_one_of_two_clusters(a: SimulatedCluster[Tally]
             await client.propose(b"%d" % i)
         for node in a.running():
             node.crash()
+        await asyncio.sleep(0.1)  # the client learns that its connection has ended
         with pytest.raises(NoLeader) as caught:
             await client.propose(b"lost", timeout=5)
         assert f"{b.nodes[1].address} (PeerRejected: a node of another cluster" in str(caught.value)
@@ -165,6 +166,7 @@ async def test_a_client_follows_a_recovered_cluster(cluster: SimulatedCluster[Ta
         await cluster.converge()
         for node in cluster.running():
             node.crash()
+        await asyncio.sleep(0.1)  # the client learns that its connection has ended
         recover(cluster.nodes[2])
         cluster.nodes[2].start()
         assert await client.propose(b"after") == b"after:1"

@@ -17,6 +17,7 @@ from raftify.errors import (
     DeadlineExceeded,
     NodeRemoved,
     NodeStopped,
+    NoLeader,
     NotLeader,
     OutcomeUnknown,
 )
@@ -246,7 +247,7 @@ async def test_a_leave_call_that_times_out_does_not_affect_another_one(
     _, (node, _) = await leader_and_followers(cluster)
     cluster.network.isolate(node.name)
     leaving = asyncio.create_task(node.raft.leave(timeout=30))
-    with pytest.raises(DeadlineExceeded):
+    with pytest.raises(NoLeader):  # it gets no connection, so it has sent nothing
         await node.raft.leave(timeout=0.5)
     cluster.network.heal()
     await leaving

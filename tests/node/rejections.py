@@ -5,13 +5,14 @@ from __future__ import annotations
 from raftify.api.peer_handlers import PeerHandlers
 from raftify.errors import NodeRemoved, StoreIdMismatch
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.transport.outgoing.sending_transport import SendingTransport
 
 
 def service_of(node: SimulatedNode) -> PeerHandlers:
     """Return the service that `node` provides to its peers."""
-    port = node.cluster.network.port(node.address)
-    assert port is not None
-    service = port.service.service
+    transport = node.runtime.context.transport
+    assert isinstance(transport, SendingTransport)
+    service = transport._service
     assert isinstance(service, PeerHandlers)
     return service
 

@@ -78,6 +78,7 @@ async def kill_with_late_messages(cluster: SimulatedCluster, leader: SimulatedNo
     for node in followers(cluster):
         cluster.network.set_link(leader.name, node.name, LinkConditions(delay=0.15))
     await asyncio.sleep(0.2)
+    cluster.network.heal()  # the end of the followers' own streams overtakes the heartbeats
     await kill(cluster, leader)
 
 

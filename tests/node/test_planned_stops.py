@@ -18,6 +18,8 @@ from tests.support.simulation import membership, simulated, tally
 
 #: Seconds: much longer than a leader transfer, and much shorter than an election timeout.
 SOON = 0.5
+#: Seconds for which a stopping transport tries to send its last messages to an isolated peer.
+GRACE = 0.5
 
 
 def others(cluster: SimulatedCluster, leader: SimulatedNode) -> list[SimulatedNode]:
@@ -162,7 +164,7 @@ async def test_quit_without_handover_aborts_a_pending_transfer(cluster: Simulate
     await leader.stop(handover=False)
     with suppress(NodeStopped):
         await slow
-    assert cluster.now - began < SOON
+    assert cluster.now - began < GRACE + 0.1
 
 
 @simulated()
@@ -181,7 +183,7 @@ async def test_a_cancelled_quit_still_stops_the_node(cluster: SimulatedCluster) 
     with suppress(NodeStopped):
         await leader.call(quit_and_be_cancelled)
     await leader.ended()
-    assert cluster.now - began < SOON
+    assert cluster.now - began < GRACE + 0.1
 
 
 @simulated()

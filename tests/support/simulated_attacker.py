@@ -18,6 +18,7 @@ from raftify.transport.protocol.handshake import (
     sender_proof,
 )
 from raftify.wire.codec import decode_error, encode_error
+from tests.node.rejections import service_of
 
 HOST = Host("attacker", None)
 ADDRESS = "attacker:1"
@@ -46,7 +47,9 @@ async def deliver(
 
     def serve(port: Port, _data: bytes, reply: Callable[[bytes], None]) -> None:
         try:
-            action(port.service._service)
+            if not node.running or port.host.process is not node.process:
+                raise RaftifyError("another process has this address")
+            action(service_of(node))
         except RaftifyError as error:
             reply(encode_error(error))
         else:

@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from contextvars import Context, copy_context
+from functools import partial
 from typing import Any, TypeVar, TypeVarTuple
 
 from raftify.testing.simulation.process import CURRENT, IN_CALL, Process, close_leftover_coroutines
@@ -235,9 +236,14 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             if future.cancelled():
                 return
             try:
-                future.set_result(func(*args))
+                result = func(*args)
             except Exception as error:  # noqa: BLE001 - passed to the caller
-                future.set_exception(error)
+                finish = partial(future.set_exception, error)
+            else:
+                finish = partial(future.set_result, result)
+            # A crash during a write to the disk closes the connections, and cancels their handlers.
+            if not future.cancelled():
+                finish()
 
         self.call_soon(work)
         return future

@@ -18,13 +18,7 @@ from raftify.concurrency.tasks import settle
 from raftify.config import Config
 from raftify.core.types import Message
 from raftify.errors import PeerUnreachable
-from raftify.testing.simulation.network import (
-    ConnectionBroken,
-    Host,
-    Port,
-    SimulatedNetwork,
-    flip_bit,
-)
+from raftify.testing.simulation.network import ConnectionBroken, Host, Port, SimulatedNetwork
 from raftify.transport.interface import PeerApi
 from raftify.transport.own_network.call import Network
 from raftify.transport.own_network.signatures import SIGNATURE_BYTES
@@ -47,11 +41,7 @@ def network_of(network: SimulatedNetwork, source: Host) -> Network:
 
 async def _send(network: SimulatedNetwork, source: Host, address: str, request: bytes) -> bytes:
     def serve(port: Port, data: bytes, reply: Callable[[bytes], None]) -> None:
-        corrupt = network.link(source.name, port.name).conditions.corrupt
-        if corrupt and network.random.random() < corrupt:
-            network.count("corrupt")
-            data = flip_bit(data, network.random)
-        port.service.serve(data, reply)
+        port.service.serve(network.maybe_corrupt(source.name, port.name, data), reply)
 
     step = pb.NetworkRequest.FromString(request[SIGNATURE_BYTES:])
     what = step.method or f"step {step.step}"

@@ -1,9 +1,9 @@
 """ReconnectPolicy: decides how the sender of Raft messages reacts to a failure of its stream.
 
 A node must reach a returning peer before that peer starts an election. It must not flood an absent
-peer with connection attempts, or the log with equal errors. The policy has these rules, without
-I/O and without a clock, so that `PeerStream` and the simulation run the same code. The stream
-passes each failure with the current time, and carries out the `Reaction` that it gets back.
+peer with connection attempts, or the log with equal errors. The policy has these rules, without I/O
+and without a clock, so that both transports share them. The stream passes each failure with the
+current time, and carries out the `Reaction` that it gets back.
 
 Example: node 2 stops at 10.0 s. The stream to node 2 calls `on_connection_lost`, logs one line,
 and tries again at once. That fails too, so it reports node 2 as *down*, which can start an

@@ -1,4 +1,4 @@
-"""The rules of the calls between nodes and from clients. The simulation uses them, too.
+"""The rules of the calls between nodes and from clients. An own network has the same.
 
 rpcs.py            the unary RPCs: the handler, the default timeout and the roles of each
 handshake.py       the handshake, and the validation of received Raft messages

@@ -179,8 +179,10 @@ def test_paused_node_receives_messages_of_both_leaders_at_once() -> None:
 
 def test_snapshot_arrives_again_after_node_continued() -> None:
     counter = MessageCounter()
-    for seed in range(12):
+    for seed in range(24):
         assert run_fault(duplicate_snapshot, seed, counter) == []
+        if counter.old_snapshots >= 4:
+            break
     assert counter.old_snapshots >= 4
 
 

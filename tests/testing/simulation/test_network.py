@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable
+from itertools import pairwise
 
 import pytest
 
 from raftify.config import Config
+from raftify.core.types import Message, MessageType
 from raftify.errors import NoLeader, OutcomeUnknown
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
-from raftify.testing.simulation.trace import Delivered, Dropped, Sent
+from raftify.testing.simulation.node import SimulatedNode
+from raftify.testing.simulation.trace import Delivered, Disturbed, Dropped, Sent
 from tests.support.machines import Tally
 
 Scenario = Callable[[SimulatedCluster[Tally]], Awaitable[None]]
@@ -63,42 +65,71 @@ def test_packets_are_delayed() -> None:
     assert 0.012 < mean < 0.03
 
 
-def test_packets_are_lost() -> None:
-    trace, cluster = write_under(LinkConditions(loss=0.1))
-    lost = [e for e in trace.events() if isinstance(e, Dropped) and e.why == "loss"]
-    assert len(lost) == cluster.network.counts["loss"] > 5
+def heartbeats_under(conditions: LinkConditions, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Send 200 numbered messages under `conditions`. Return the numbers in the order of arrival."""
+    received: list[int] = []
+
+    def on_receive(_node: SimulatedNode, message: Message) -> None:
+        if message.context.startswith(b"number "):
+            received.append(int(message.context.split()[1]))
+
+    async def scenario(cluster: SimulatedCluster[Tally]) -> None:
+        await cluster.start(2)
+        await cluster.converge()
+        cluster.network.set_conditions(conditions)
+        for number in range(200):
+            kind, context = MessageType.HEARTBEAT_RESPONSE, b"number %d" % number
+            message = Message(kind, to=2, from_=1, term=1, context=context)
+            cluster.nodes[1].runtime.context.transport.send([message])
+            await asyncio.sleep(0.01)
+        await asyncio.sleep(2)
+
+    monkeypatch.setattr(SimulatedNode, "on_receive", on_receive)
+    trace = run(scenario)
+    traced = {event.fault for event in trace if isinstance(event, Disturbed)}
+    assert traced == {
+        kind for kind in ("loss", "duplicate", "reorder") if getattr(conditions, kind)
+    }
+    return received
 
 
-def test_batches_are_duplicated() -> None:
-    trace, cluster = write_under(LinkConditions(duplicate=0.2))
-    arrived = Counter(e.number for e in trace.events() if isinstance(e, Delivered))
-    assert sum(count == 2 for count in arrived.values()) == cluster.network.counts["duplicate"] > 5
+def test_a_stream_keeps_the_order_despite_jitter(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert heartbeats_under(LinkConditions(jitter=0.05), monkeypatch) == [*range(200)]
 
 
-def count_reordered(trace: Trace) -> int:
-    """Return how many packets arrived after a packet that was sent later over the same link."""
-    latest: dict[tuple[str, str], int] = {}
-    found = 0
-    for event in trace.events():
-        if isinstance(event, Delivered):
-            link = (event.source, event.target)
-            found += event.number < latest.get(link, 0)
-            latest[link] = max(latest.get(link, 0), event.number)
-    return found
+def test_messages_are_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    received = heartbeats_under(LinkConditions(loss=0.1), monkeypatch)
+    assert received == sorted(set(received))
+    assert 160 < len(received) < 195
 
 
-def test_batches_are_reordered_only_if_configured() -> None:
-    jitter = LinkConditions(jitter=0.05)
-    reorder = LinkConditions(jitter=0.05, reorder=0.5)
-    assert count_reordered(write_under(jitter)[0]) == 0
-    assert count_reordered(write_under(reorder)[0]) > 5
+def test_messages_are_duplicated(monkeypatch: pytest.MonkeyPatch) -> None:
+    received = heartbeats_under(LinkConditions(duplicate=0.2), monkeypatch)
+    assert set(received) == {*range(200)}
+    assert 220 < len(received) < 260
+
+
+def test_messages_are_reordered(monkeypatch: pytest.MonkeyPatch) -> None:
+    received = heartbeats_under(LinkConditions(jitter=0.05, reorder=0.5), monkeypatch)
+    assert sorted(received) == [*range(200)]
+    assert sum(later < earlier for earlier, later in pairwise(received)) > 5
+
+
+@pytest.mark.parametrize("fault", ["loss", "duplicate", "reorder"])
+def test_each_write_is_applied_once_despite_faults_of_messages(fault: str) -> None:
+    setattr(conditions := LinkConditions(), fault, 0.1)
+    trace, cluster = write_under(conditions)
+    disturbed = [e for e in trace if isinstance(e, Disturbed) and e.fault == fault]
+    lost_packets = [e for e in trace if isinstance(e, Dropped) and e.why == fault]
+    assert len(disturbed) > 5
+    assert len(disturbed) + len(lost_packets) == cluster.network.counts[fault]
 
 
 def test_corrupt_batches_are_rejected() -> None:
-    trace, cluster = write_under(LinkConditions(corrupt=0.05), count=100)
-    rejected = [e for e in trace.events() if isinstance(e, Dropped) and "Malformed" in e.why]
-    assert cluster.network.counts["corrupt"] > 5
-    assert len(rejected) > 5
+    trace, cluster = write_under(LinkConditions(corrupt=0.02), count=200)
+    sent = [event.what for event in trace if isinstance(event, Sent)]
+    assert sum(what.endswith("(damaged)") for what in sent) == cluster.network.counts["corrupt"] > 5
+    assert sent.count("end of Messages: MalformedMessage") > 5
 
 
 def test_bandwidth_limits_the_throughput() -> None:
@@ -144,6 +175,22 @@ def trace_of(cluster: SimulatedCluster[Tally]) -> list[object]:
     return list(cluster.trace.events())
 
 
+@pytest.mark.parametrize(("seconds", "is_broken"), [(0.7, False), (2.1, True)])
+def test_only_a_long_cut_breaks_a_connection(seconds: float, is_broken: bool) -> None:
+    async def scenario(cluster: SimulatedCluster[Tally]) -> None:
+        (node,) = await cluster.start(1)
+        async with cluster.client(name="client") as client:
+            await client.propose(b"opens the stream")
+            cluster.network.cut("client", node.name)
+            call = asyncio.ensure_future(client.propose(b"late"))
+            await asyncio.sleep(seconds)
+            cluster.network.heal()
+            (result,) = await asyncio.gather(call, return_exceptions=True)
+        assert isinstance(result, OutcomeUnknown) if is_broken else result == b"late:1"
+
+    run(scenario)
+
+
 def test_a_partial_partition_has_one_stable_leader() -> None:
     """Two nodes can reach only the third one, as in the outages of etcd and Cloudflare."""
 
@@ -165,6 +212,8 @@ def test_a_forwarded_call_without_a_response_raises_outcome_unknown() -> None:
         await cluster.start(3)
         leader = await cluster.leader()
         follower = next(node for node in cluster.nodes.values() if node is not leader)
+        await cluster.converge()
+        await follower.raft.propose(b"opens the stream")
         cluster.network.set_conditions(LinkConditions(delay=0.2))
         call = asyncio.create_task(follower.raft.propose(b"forwarded", timeout=5))
         await asyncio.sleep(0.3)  # the request has arrived, the response has not
@@ -196,6 +245,9 @@ def test_a_client_finds_the_leader_or_raises() -> None:
         async with cluster.client() as client:
             assert await client.propose(b"x") == b"x:1"
             (await cluster.leader()).crash()
+            # The client has not learned yet that its connection is dead.
+            with pytest.raises(OutcomeUnknown):
+                await client.propose(b"into the dead connection")
             assert await client.propose(b"y", timeout=30) == b"y:1"
             (await cluster.leader()).crash()
             with pytest.raises((NoLeader, OutcomeUnknown)):
@@ -227,7 +279,7 @@ def test_a_snapshot_is_transferred_in_chunks_despite_faults(
         assert cluster.network.counts["corrupt"] > 0
 
     trace = run(scenario, config=config)
-    chunks = [e for e in trace.events() if isinstance(e, Sent) and e.what == "snapshot"]
+    chunks = [e for e in trace.events() if isinstance(e, Sent) and e.what == "InstallSnapshot"]
     assert len(chunks) > 10
 
 

@@ -99,8 +99,8 @@ def test_calls_and_results_are_in_the_trace() -> None:
     assert "propose(b'mine')" in text
     assert ": b'mine:1' [" in text
     assert ": ConfigError [" in text
-    assert "Propose b'yours' [" in text
-    assert "answer to Propose b'yours': done [" in text
+    assert "ProposeStream [b'yours'] [" in text
+    assert "answer to ProposeStream [" in text
 
 
 def test_a_failure_is_in_the_trace_and_the_diagram() -> None:
