@@ -94,6 +94,20 @@ async def test_a_peer_that_connects_is_reached_without_delay(
     assert [m.index for m in two.node.received] == [7]
 
 
+async def test_the_stop_ends_the_stream_to_a_silent_peer_that_was_just_removed(
+    machines: Machines,
+) -> None:
+    """The stream had time left to send its queue. Its task and its channel outlived the node."""
+    one = await machines.start(1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        one.transport.update_peers({2: Peer(2, f"127.0.0.1:{silent.getsockname()[1]}")})
+        task = one.transport._streams[2]._task
+        await asyncio.sleep(0)  # the stream begins to connect
+        one.transport.update_peers({})
+        await one.transport.stop(grace=0)
+        assert task.done()
+
+
 @pytest.mark.slow
 async def test_attempts_without_a_response_use_no_memory() -> None:
     """gRPC never frees a cancelled wait for the state of a channel."""
