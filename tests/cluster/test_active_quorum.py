@@ -236,7 +236,7 @@ async def test_a_restarted_voter_is_active_again(cluster: SimulatedCluster) -> N
 async def test_a_removal_is_not_reported_before_it_is_persisted(
     cluster: SimulatedCluster,
 ) -> None:
-    """Fault run 112: in a cluster of two, a node was removed and stopped.
+    """In a cluster of two, a node was removed and stopped.
 
     The leader had committed the removal, but not persisted the commit when its disk became full.
     After its restart, it waited forever for the vote of the removed node.

@@ -74,11 +74,19 @@ async def kill_with_slow_disks(cluster: SimulatedCluster, leader: SimulatedNode)
 
 
 async def kill_with_late_messages(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
-    """The last heartbeats arrive after the followers have first suspected their sender."""
+    """The last heartbeats arrive after half of the followers have first suspected their sender.
+
+    The other half suspects it only later. So a quorum needs a second suspicion of the first half.
+    """
+    early = followers(cluster)[::2]
+    # Two heartbeats must be in transit. The last one arrives together with the end of its
+    # connection, so the follower may not read it.
     for node in followers(cluster):
-        cluster.network.set_link(leader.name, node.name, LinkConditions(delay=0.15))
-    await asyncio.sleep(0.2)
-    cluster.network.heal()  # the end of the followers' own streams overtakes the heartbeats
+        cluster.network.set_link(leader.name, node.name, LinkConditions(delay=0.25))
+    await asyncio.sleep(0.3)
+    for node in early:
+        # The end of the follower's own stream overtakes the heartbeats.
+        cluster.network.set_link(leader.name, node.name, LinkConditions())
     await kill(cluster, leader)
 
 

@@ -182,7 +182,8 @@ async def test_a_cancelled_quit_still_stops_the_node(cluster: SimulatedCluster) 
 
     with suppress(NodeStopped):
         await leader.call(quit_and_be_cancelled)
-    await leader.ended()
+    async with asyncio.timeout(10):
+        await leader.ended()
     assert cluster.now - began < GRACE + 0.1
 
 

@@ -103,7 +103,7 @@ def test_node_with_lost_disk_is_not_selected() -> None:
 
 
 def test_a_machine_that_has_crashed_during_its_join_is_replaced() -> None:
-    """Seed 1888: it started with another id on the data of its first attempt."""
+    """The machine started with another id on the data of its first attempt."""
 
     async def scenario(cluster: SimulatedCluster[Store]) -> None:
         context = context_of(cluster, 1)

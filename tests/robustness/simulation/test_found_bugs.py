@@ -1,4 +1,4 @@
-"""Regression tests for bugs that fault runs have found, with the seeds that found them."""
+"""Regression tests for bugs that fault runs have found. Each test forces the situation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftify.config import Config
 from raftify.core.types import ConfState
 from raftify.errors import NodeRemoved, NodeStopped, RaftifyError
 from raftify.node.state import NodeState
-from raftify.peers import Membership, Peer
+from raftify.peers import InitialRole, Membership, Peer
 from raftify.sessions import CLOCK_ENTRY, WithHeader
 from raftify.storage.interface import StoreIdentity
 from raftify.testing.fault_injection import Actor, RunContext, run_seed
@@ -52,7 +52,7 @@ def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerHandlers:
 
 
 async def test_removed_node_probes_members_again_after_each_rejection() -> None:
-    """Seed 45: some members rejected a removed node.
+    """Some members rejected a removed node.
 
     The others had not applied its removal yet when the node probed them. It never probed them
     again, and campaigned forever.
@@ -70,7 +70,7 @@ async def test_removed_node_probes_members_again_after_each_rejection() -> None:
 
 
 async def test_rejections_of_learners_do_not_stop_a_removed_voter() -> None:
-    """Seed 156: one of two voters was removed, and stopped after two learners had rejected it.
+    """One of two voters was removed, and stopped after two learners had rejected it.
 
     The other voter had lost the commit index of the removal in a crash. It needed the vote of the
     removed node to commit the removal again.
@@ -89,7 +89,7 @@ async def test_rejections_of_learners_do_not_stop_a_removed_voter() -> None:
 
 @simulated(0, machine=Store)
 async def test_learner_reports_its_new_address(cluster: SimulatedCluster) -> None:
-    """Seed 41: a learner restarted at another address while no leader knew that address.
+    """A learner restarted at another address while no leader knew that address.
 
     A learner never campaigns, so it did not connect to any member. The leader continued to use the
     old address.
@@ -114,7 +114,7 @@ async def test_learner_reports_its_new_address(cluster: SimulatedCluster) -> Non
 async def test_node_with_wrong_address_finds_leader_that_joined_later(
     cluster: SimulatedCluster, votes: bool
 ) -> None:
-    """Seed 228: a wrong address was set for a node that had been down while the leader joined.
+    """A wrong address was set for a node that had been down while the leader joined.
 
     Neither of the two could connect to the other.
     """
@@ -134,7 +134,7 @@ async def test_node_with_wrong_address_finds_leader_that_joined_later(
 
 @simulated(0, machine=Store)
 async def test_two_nodes_with_new_addresses_find_each_other(cluster: SimulatedCluster) -> None:
-    """Seed 233: the leader changed its address while a follower was down.
+    """The leader changed its address while a follower was down.
 
     The follower restarted at another address, too. Each connected to the old address of the other.
     """
@@ -160,7 +160,7 @@ async def test_two_nodes_with_new_addresses_find_each_other(cluster: SimulatedCl
 async def test_learner_with_new_address_connects_to_leader_that_joined_later(
     cluster: SimulatedCluster,
 ) -> None:
-    """Seed 20018: a learner was notified of the leader and its address, but did not connect to it.
+    """A learner was notified of the leader and its address, but did not connect to it.
 
     It connected only to members that its membership contained. The leader continued to use the old
     address.
@@ -183,7 +183,7 @@ async def test_learner_with_new_address_connects_to_leader_that_joined_later(
 
 @simulated(0, machine=Store)
 async def test_learner_that_was_removed_while_unreachable_stops(cluster: SimulatedCluster) -> None:
-    """Seeds 636 and 670: a learner was never notified of its removal.
+    """A learner was never notified of its removal.
 
     A leader sends nothing to a removed node, and a learner sends nothing without a request. One
     learner keeps its process, the other one restarts.
@@ -212,11 +212,12 @@ async def test_learner_that_was_removed_while_unreachable_stops(cluster: Simulat
 
 @simulated(0, machine=Store)
 async def test_membership_is_the_same_after_a_restart(cluster: SimulatedCluster) -> None:
-    """Seeds 6000 and 6006: the memberships of a static cluster contained the initial roles.
+    """The memberships of a static cluster contained the initial roles.
 
     Neither the log nor a snapshot contains these roles, so the membership changed at a restart.
     """
     first, second, learner = await cluster.start(2, learners=1, first_leader=1)
+    assert {peer.initial_role for peer in first.raft.get_peers().values()} == {InitialRole.VOTER}
     for node in (second, learner):
         node.crash()
         node.start()
@@ -227,7 +228,7 @@ async def test_membership_is_the_same_after_a_restart(cluster: SimulatedCluster)
 
 @pytest.mark.parametrize("how", ["quit", "close", "step down"])
 def test_stop_callback_of_leader_task_is_always_completed(how: str) -> None:
-    """Seeds 7100 to 7117: `stop` was not called, or was cancelled.
+    """`stop` was not called, or was cancelled.
 
     This happened if the node ended while the task was already being cancelled, as at each `quit` of
     a leader.
@@ -254,7 +255,9 @@ def test_stop_callback_of_leader_task_is_always_completed(how: str) -> None:
         await asyncio.sleep(1)
         if how == "close":
             closing = [asyncio.create_task(node.call(lambda _: task.close())) for _ in range(2)]
-            await asyncio.gather(*closing)
+            await asyncio.sleep(0.15)
+            assert events == ["cleaned up", "stop"]
+            await asyncio.gather(*closing, node.call(lambda _: task.close()))
         elif how == "step down":
             node.raft.admin.runtime_config.elect = False
             await node.raft.admin.step_down()
@@ -293,7 +296,7 @@ async def test_two_members_may_have_the_same_address(cluster: SimulatedCluster) 
 
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many at once"])
 def test_proposal_is_repeated_after_wrong_leader_address(many: bool) -> None:
-    """Seed "short 9": the members had the address of another node for the leader.
+    """The members had the address of another node for the leader.
 
     A forwarded proposal was rejected there. The caller received this error, although the leader
     corrected its address a moment later.
@@ -320,7 +323,7 @@ def test_proposal_is_repeated_after_wrong_leader_address(many: bool) -> None:
 
 
 def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() -> None:
-    """Seed 82: the logs were compared while a periodic comparison of states was uncommitted."""
+    """The logs were compared while a periodic comparison of states was uncommitted."""
 
     class LateEntry(Actor):
         """Lets the leader append an internal entry when the final check has seen an agreement."""
@@ -346,7 +349,7 @@ def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() 
 
 @simulated(3, machine=Store)
 async def test_no_disk_is_lost_before_a_moved_node_is_found(cluster: SimulatedCluster) -> None:
-    """Seed "focused 1885": two voters remained, and neither knew the address of the other."""
+    """Two voters remained, and neither knew the address of the other."""
     context = context_of(cluster, 1)
     await cluster.converge()
     assert await _try_find_removable_node(context, cluster.random)
@@ -358,7 +361,7 @@ async def test_no_disk_is_lost_before_a_moved_node_is_found(cluster: SimulatedCl
 async def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Seed 1314: the votes for the first leader waited for a second, so another node won."""
+    """The votes for the first leader waited for a second, so another node won."""
     leader, node = await cluster.leader(), await follower(cluster)
     attempts: list[float] = []
 
@@ -370,7 +373,8 @@ async def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc(
     node.crash()
     node.start()
     monkeypatch.setattr(PeerHandlers, "check_handshake", refuse)
-    await cluster.until(lambda: len(attempts) == 5)
+    # Other calls of the leader have a handshake, too. They can hide a few long pauses.
+    await cluster.until(lambda: len(attempts) >= 20)
     # The random pause is at most 0.5 s after a lost connection, and at least 0.8 s after an error.
     assert max(later - earlier for earlier, later in pairwise(attempts)) < 0.6
 
@@ -379,7 +383,7 @@ async def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc(
 async def test_the_operator_stops_a_removed_node_that_can_verify_no_member(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Seed 1513: all voters were replaced before the new ones had recorded their store ids."""
+    """All voters were replaced before the new ones had recorded their store ids."""
     await cluster.converge()
     node = await follower(cluster)
     known = node.runtime.state.membership
@@ -391,7 +395,7 @@ async def test_the_operator_stops_a_removed_node_that_can_verify_no_member(
 
 
 def test_starvation_resumes_a_node_that_has_restarted() -> None:
-    """Seed 1048: the node restarted between two pauses, and stayed paused."""
+    """The node restarted between two pauses, and stayed paused."""
 
     async def scenario(cluster: SimulatedCluster[Store]) -> None:
         (node,) = await cluster.start(1)
