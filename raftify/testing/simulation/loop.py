@@ -196,14 +196,16 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             return
         self._cancelled += 1
         if self._cancelled > _MANY_CANCELLED and 2 * self._cancelled > len(self._timers):
-            self._timers = [item for item in self._timers if not item[2].cancelled()]
+            self._timers = [item for item in self._timers if not item[2]._cancelled]
             heapq.heapify(self._timers)
             self._cancelled = 0
 
     # -- futures and tasks ------------------------------------------------------------------
 
     def create_future(self) -> asyncio.Future[Any]:
-        return SimulatedFuture(CURRENT.get(), self)
+        future = SimulatedFuture(loop=self)
+        future.process = CURRENT.get()
+        return future
 
     def create_task(
         self,
@@ -335,7 +337,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def _advance(self) -> None:
         """Move the time to the next timer, and make all timers ready that are due then."""
         timers = self._timers
-        while timers and timers[0][2].cancelled():
+        while timers and timers[0][2]._cancelled:
             self._cancelled -= 1
             heapq.heappop(timers)
         if not timers:
@@ -347,7 +349,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         while timers and timers[0][0] <= self.now:
             _, _, timer = heapq.heappop(timers)
             timer.is_scheduled = False
-            if timer.cancelled():
+            if timer._cancelled:
                 self._cancelled -= 1
                 continue
             if timer.process is not None and timer.is_local:
@@ -477,9 +479,7 @@ class SimulatedTask(asyncio.Task[Any]):
 class SimulatedFuture(asyncio.Future[Any]):
     """A future that was created in `process`."""
 
-    def __init__(self, process: Process | None, loop: asyncio.AbstractEventLoop) -> None:
-        super().__init__(loop=loop)
-        self.process = process
+    process: Process | None = None
 
 
 def owner_has_exited(future: object) -> bool:
