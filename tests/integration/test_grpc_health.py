@@ -69,3 +69,19 @@ async def test_health_checks_need_a_certificate_and_have_their_own_limit(tmp_pat
             assert await stub.Check(Request()).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
             other: Any = channel.unary_unary("/raftify.RaftService/DebugNode")
             await other(b"")
+
+
+async def test_a_watch_ends_when_its_certificate_is_revoked(tmp_path: Path) -> None:
+    authority, address = Authority.create(tmp_path / "certs"), free_address()
+    own = TlsConfig(directory=authority.issue("a", "member", hosts=["127.0.0.1"]))
+    reader = TlsConfig(directory=authority.issue("reader", "read-only"))
+    async with (
+        Raft.bootstrap(1, address, MemStorage(), Counter(), Config(tls=own)) as raft,
+        grpc.aio.secure_channel(address, channel_credentials(reader)) as channel,
+    ):
+        await raft.ready()
+        watch = HealthStub(channel).Watch(Request())
+        assert (await watch.read()).status == Response.SERVING
+        authority.revoke("reader")
+        await watch.code()
+        assert "revoked" in await watch.details()

@@ -94,6 +94,8 @@ class SimulatedChannel:
     unary_unary = stream_unary = stream_stream = _method
 
     def _start(self, method: Method, request: object = None, **options: Any) -> Call:
+        if self._state is ChannelConnectivity.SHUTDOWN:
+            raise grpc.aio.UsageError("Channel is closed.")
         if self._connection is None:
             # `Dialer` makes this call to learn the reason, and awaits it at once.
             raise Status(StatusCode.UNAVAILABLE, self._failure).error()
@@ -132,7 +134,7 @@ class SimulatedServer:
         task = asyncio.create_task(self._serve(context), name=f"serve-{context.method}")
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
-        # The handler has failed if it has sent no status. The simulation reports its exception.
+        # A handler that has sent no status was cancelled, or has raised an exception.
         task.add_done_callback(lambda _: context.end(StatusCode.UNKNOWN))
         return task
 

@@ -1,8 +1,8 @@
 """One connection of gRPC over the simulated network. All calls of a channel share it.
 
-It behaves like a TCP connection. The packets of each direction arrive once and in order. A cut link
-stalls its direction. If the cut ends soon, the waiting packets arrive late. Otherwise, or after a
-packet was lost at random, each end gives up after its own timeout. The end of a process closes its
+The packets of each direction arrive once and in order, as with TCP. A cut link stalls its
+direction. If the cut ends soon, the waiting packets arrive late. Otherwise, or after a packet was
+lost at random, each end gives up after its own timeout. The end of a process closes its
 connections, which the other end learns from a last packet.
 
 Example: node 2 forwards two proposals to its leader, node 1. The link is cut before the results
@@ -22,8 +22,8 @@ from typing import Final, NamedTuple
 
 from raftify.testing.simulation.network import (
     RETRANSMIT_SECONDS,
+    Flow,
     Host,
-    Link,
     Port,
     SimulatedNetwork,
 )
@@ -69,8 +69,7 @@ class End:
         self.is_open = True
         self.on_closed: dict[Callable[[], object], None] = {}
         self._link = network.link(host.name, other_name)
-        #: Keeps the order and the bandwidth of this direction apart from other connections.
-        self._lane = Link(self._link.conditions)
+        self._flow = Flow()
         #: The packets that wait during a stall, and those on their way to `other`.
         self._waiting: deque[_Packet] = deque()
         self._in_transit: deque[_Packet] = deque()
@@ -107,11 +106,15 @@ class End:
         self._waiting.append(packet)
         for end in (self, self.other):
             timeout = network.random.uniform(*_GIVE_UP_SECONDS)
-            self._timeouts.append(network.loop.schedule(end.host.process, timeout, end._give_up))
+            self._timeouts.append(network.loop.schedule(end.host.process, timeout, end.close))
 
     def _retransmit(self) -> None:
-        """End the stall if the link works again. The kernel does that also for a paused process."""
-        if not (self.is_open and self.other.is_open):
+        """End the stall if the link works again.
+
+        The kernel does that also for a paused process, and after `close`. So a request can arrive
+        after its caller has given up.
+        """
+        if not self.other.is_open:
             return
         if any(self._link.blocks(packet.data) for packet in self._waiting):
             self.network.loop.schedule(None, RETRANSMIT_SECONDS, self._retransmit)
@@ -124,16 +127,15 @@ class End:
     def _transmit(self, packet: _Packet) -> None:
         network = self.network
         self._in_transit.append(packet)
-        self._lane.conditions = self._link.conditions
-        delay = self._lane.delay_for(network.loop.now, len(packet.data), network.random)
+        delay = self._link.delay_for(self._flow, network.loop.now, len(packet.data), network.random)
         network.loop.schedule(self.other.host.process, delay, self._deliver_oldest)
 
     def close(self) -> None:
         """Close this end. The other end closes when it has received the earlier packets."""
-        self.send("disconnect", b"", self.other._give_up, is_reliable=True)
-        self._give_up()
+        self.send("disconnect", b"", self.other._shut, is_reliable=True)
+        self._shut()
 
-    def _give_up(self) -> None:
+    def _shut(self) -> None:
         """Close this end without a packet."""
         self.is_open = False
         callbacks, self.on_closed = self.on_closed, {}

@@ -33,6 +33,7 @@ from raftify.testing.simulation.instrumentation import (
     InstrumentedNode,
     Latency,
     SimulatedWorker,
+    StrictLogger,
     random_latency,
     random_read_count,
 )
@@ -274,8 +275,9 @@ class SimulatedNode(Generic[Machine_co]):
         self.machine = cluster.make_machine()
         executors = self._create_threads(process, random)
         kind = SimulatedProgram if cluster.has_own_network else SimulatedTransport
+        logger = cast("logging.Logger", StrictLogger(cluster.logger))
         transport = kind(
-            cluster.network, self._host, self.address, config, random, self._on_send, cluster.logger
+            cluster.network, self._host, self.address, config, random, self._on_send, logger
         )
         self._runtime = InstrumentedNode(
             self,

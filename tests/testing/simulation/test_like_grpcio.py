@@ -113,6 +113,8 @@ async def closed_channel(ends: Ends) -> None:
     await ends.observe(call)
     await ends.service.was_cancelled.wait()
     ends.observed.append(ends.channel.get_state())
+    with pytest.raises(grpc.aio.UsageError):
+        await ends.call("Echo")
 
 
 async def stream(ends: Ends) -> None:
