@@ -83,14 +83,17 @@ class AbstractLogEntry(Generic[Result_co]):
     that uses them until all members have them. Do not rename or remove one, because a node can
     decode old entries again. Each `decode` runs `__post_init__`, so take a time or a random value
     from `default_factory`.
+
+    Each value arrives with its meaning, or it is refused. A time keeps its instant and its offset,
+    but not its zone. An entry can have 50,000 values.
     """
 
     def encode(self) -> bytes:
         """Return the bytes to propose.
 
         Raises:
-            ConfigError: the default cannot work, because this is no dataclass, or `decode` would
-                return another value.
+            ConfigError: the default cannot work. This is no dataclass, JSON cannot hold the type
+                or the value of a field, or the entry has too many values.
         """
         data: bytes = _entry_json().encode_entry(self)
         return data

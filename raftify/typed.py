@@ -82,7 +82,7 @@ def query_in_bytes(machine: AbstractStateMachine) -> Callable[[bytes], Any]:
     """Return `machine.query` as a function from bytes to bytes, or as such a coroutine function."""
     if machine.query_type is None:
         return machine.query
-    decode_query = entry_decoder(machine.query_type)
+    decode_query = entry_decoder(machine.query_type, for_queries=True)
 
     def decode(data: bytes) -> tuple[Any, ResultCodec]:
         try:
@@ -107,14 +107,14 @@ def _has_own_format(kind: type[AbstractLogEntry[Any]]) -> bool:
     return next(each for each in kind.__mro__ if "decode" in vars(each)) is not AbstractLogEntry
 
 
-def entry_decoder(kind: EntryType) -> Callable[[bytes], Any]:
+def entry_decoder(kind: EntryType, *, for_queries: bool = False) -> Callable[[bytes], Any]:
     """Return the function that decodes the entries of a class or of a union."""
     if isinstance(kind, type) and _has_own_format(kind):
         return kind.decode
     from raftify.wire.entry_json import decoder_of  # noqa: PLC0415 - loads msgspec
 
     base: type | UnionType = kind
-    return decoder_of(base).decode
+    return decoder_of(base).decode_query if for_queries else decoder_of(base).decode
 
 
 # -- results --------------------------------------------------------------------------------
@@ -142,25 +142,12 @@ def _codec_of(kind: type) -> ResultCodec:
     declared = _declared_result(kind) if issubclass(kind, AbstractLogEntry) else bytes
     if declared is bytes or isinstance(declared, TypeVar):
         return ResultCodec(_encode_bytes, bytes)
-    import msgspec  # noqa: PLC0415 - only for typed results
-
-    from raftify.wire.entry_json import is_same  # noqa: PLC0415 - loads msgspec
+    from raftify.wire.entry_json import json_result_codec  # noqa: PLC0415 - loads msgspec
 
     try:
-        decode = msgspec.json.Decoder(resolve_hint(declared, kind.__module__)).decode
+        return ResultCodec(*json_result_codec(resolve_hint(declared, kind.__module__)))
     except (TypeError, NameError) as error:
         raise ConfigError(f"the result type of {kind.__name__} is invalid: {error}") from error
-
-    to_json = msgspec.json.Encoder().encode
-
-    def encode(value: object) -> bytes:
-        data = to_json(value)
-        # Otherwise bytes in the place of a `str` would reach the caller as Base64.
-        if (copy := decode(data)) != value and not is_same(value, copy):
-            raise TypeError(f"this {type(value).__name__} would reach the caller as another value")
-        return data
-
-    return ResultCodec(encode, decode)
 
 
 def resolve_hint(hint: object, module: str) -> Any:

@@ -5,6 +5,7 @@
     records.py      the other data that nodes store and send
     entry_json.py   the default encoding of a log entry that is a dataclass
     entry_schema.py describes such a class, for the members with another release
+    entry_values.py compares a value with its copy from JSON
     report.py       `Metrics` and `NodeReport`
     problem.py      `Problem`
     probe.py        the health probe between members

@@ -9,12 +9,14 @@ above, but not with a `ttl` of 5. Release 2 reads an entry of release 1 with a `
 
 Invariants:
 
-- An entry is encoded only if its data gives the same values again. Otherwise the type hint `Any`
-  would silently turn bytes or a date into a text.
+- An entry is encoded only if its data gives values with the same meaning (`entry_values.py`).
 - A reader ignores an unknown field only if `$defaults` names it. It takes a missing field only from
-  a constant default. Each other field of its entry has the value that the data has.
+  a constant default. Each other field of its entry has the value that the data has, in any
+  spelling.
 - The writer and the leader add the missing fields. So a changed default does not change an entry
   whose writer or leader had that field.
+- The writer and the leader limit the number of values, because their check blocks the event loop.
+  A member that applies an entry has no limit: its release can add further fields.
 """
 
 from __future__ import annotations
@@ -22,28 +24,37 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cache, lru_cache
-from itertools import starmap
+from operator import attrgetter
 from types import UnionType
 from typing import Any, Final, get_args
 
 import msgspec
 
 from raftify.errors import ConfigError
-from raftify.wire.entry_schema import Schema, SchemaCheck, schema_of
+from raftify.wire.entry_schema import (
+    Schema,
+    SchemaCheck,
+    check_result_type,
+    has_records,
+    schema_of,
+    too_many_values,
+)
+from raftify.wire.entry_values import explain_change, explain_unwritable, meaning_of
 
 #: The limit for nested values. Python's own limit depends on the caller, so an entry could pass on
 #: the leader, and then fail on another member.
 _MAX_DEPTH: Final = 64
-#: Shorter JSON cannot exceed that limit.
+#: The limit for the numbers, texts, lists and records of one entry.
+_MAX_VALUES: Final = 50_000
+#: Shorter JSON cannot exceed these limits.
 _SHALLOW_BYTES: Final = 2 * _MAX_DEPTH
 _DEFAULTS: Final = "$defaults"
 _NO_DEFAULTS: Final = msgspec.Raw(b"[]")
-#: The arguments of `bytes.translate` that keep only quotes and brackets, all of one kind.
+#: The arguments of `bytes.translate` that keep only quotes, commas and brackets, all of one kind.
 _TO_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
-_OTHER_BYTES: Final = bytes({*range(256)} - {*b'"[]{}'})
+_OTHER_BYTES: Final = bytes({*range(256)} - {*b'",[]{}'})
 
 _encode = msgspec.json.Encoder().encode
-_decode = msgspec.json.Decoder().decode
 _decode_parts = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_names = msgspec.json.Decoder(list[str]).decode
 
@@ -52,52 +63,95 @@ _decode_names = msgspec.json.Decoder(list[str]).decode
 class _Format:
     """The values that each entry of one class needs."""
 
+    kind: type
     #: The JSON before the fields.
     prefix: bytes
     #: Creates an entry from the JSON of its fields.
     decode: Callable[[bytes | msgspec.Raw], Any]
     #: The class, or a class in it, has a field with a constant default.
     has_defaults: bool
-    #: No field has `compare=False`.
-    compares_all: bool
+    #: Returns the values of its fields. None if they can contain a record, whose `==` can be wrong.
+    plain_values: Callable[[Any], object] | None
 
 
 @cache
 def _format_of(kind: type) -> _Format:
     if not is_dataclass(kind):
         raise TypeError("it needs `@dataclass`, or the methods `encode` and `decode`")
-    described = (field for record in schema_of(kind) for field in record.fields.values())
+    schema = schema_of(kind)
+    described = (field for record in schema for field in record.fields.values())
+    names = [field.name for field in fields(kind)]
+    is_plain = names and not any(map(has_records, (f.shape for f in schema[0].fields.values())))
     return _Format(
+        kind=kind,
         prefix=b"{%b:" % _encode(kind.__name__),
         decode=msgspec.json.Decoder(kind).decode,
         has_defaults=any(field.default is not msgspec.UNSET for field in described),
-        compares_all=all(field.compare for field in fields(kind)),
+        plain_values=attrgetter(*names) if is_plain else None,
     )
 
 
 def encode_entry(entry: object) -> bytes:
     """See `AbstractLogEntry.encode`."""
     kind: type = type(entry)
+    name = kind.__name__
     try:
         form = _format_of(kind)
-        values = _encode(entry)
-        if len(values) > _SHALLOW_BYTES:
-            _check_depth(values)
-        copy = form.decode(values)
+        try:
+            values = _encode(entry)
+            if len(values) > _SHALLOW_BYTES:
+                _check_size(values)
+            copy = form.decode(values)
+        except (TypeError, UnicodeError) as error:
+            raise ValueError(explain_unwritable(entry, name) or error) from error
+        except msgspec.ValidationError as error:
+            cause = explain_unwritable(entry, name) or _explain_refusal(kind, values, [], error)
+            raise ValueError(cause) from error
+        if form.plain_values is None or form.plain_values(entry) != form.plain_values(copy):
+            _check_copy(entry, copy, name)
         if form.has_defaults:
-            data = _with_all_fields(kind, msgspec.Raw(values), [])
-        else:
-            data = form.prefix + values + b"}"
-    except (TypeError, ValueError, NameError, RecursionError, msgspec.DecodeError) as error:
-        raise ConfigError(f"cannot encode this {kind.__name__}: {error}") from error
-    if not (form.compares_all and copy == entry):
-        for field in fields(kind):
-            if not is_same(getattr(entry, field.name), getattr(copy, field.name)):
-                raise ConfigError(
-                    f"`{field.name}` of this {kind.__name__} would have another value after "
-                    "`decode`: give it an exact type hint, and do not change it in `__post_init__`"
-                )
-    return data
+            return _with_all_fields(kind, msgspec.Raw(values), [])
+        return form.prefix + values + b"}"
+    except (TypeError, ValueError, NameError, RecursionError) as error:
+        raise ConfigError(f"cannot encode this {name}: {error}") from error
+
+
+def _check_copy(value: object, copy: object, name: str) -> None:
+    """Raise ValueError if `copy`, which was decoded from `value`, has another meaning."""
+    if meaning_of(value) != meaning_of(copy):
+        raise ValueError(explain_unwritable(value, name) or explain_change(value, copy, name))
+
+
+def _explain_refusal(
+    kind: type, values: bytes | msgspec.Raw, ignorable: list[str], error: Exception
+) -> str:
+    """Describe why msgspec has refused `values`. Its own `error` lacks the wrong value."""
+    try:
+        SchemaCheck(schema_of(kind), ignorable, checks_scalars=True).run(kind.__name__, values)
+    except ValueError as found:
+        return str(found)
+    return str(error)
+
+
+def json_result_codec(hint: Any) -> tuple[Callable[[Any], bytes], Callable[[bytes], Any]]:
+    """Return the functions that encode and decode a result of the type `hint`.
+
+    Raises:
+        TypeError, NameError: JSON cannot hold this type.
+    """
+    decode = msgspec.json.Decoder(hint).decode
+    can_have_records = check_result_type(hint)
+
+    def encode(value: object) -> bytes:
+        try:
+            copy = decode(data := _encode(value))
+        except (TypeError, ValueError) as error:
+            raise ValueError(explain_unwritable(value, "result") or error) from error
+        if can_have_records or copy != value:
+            _check_copy(value, copy, "result")
+        return data
+
+    return encode, decode
 
 
 class EntryDecoder:
@@ -112,13 +166,24 @@ class EntryDecoder:
         """Return the entry in `data`. Raises ValueError."""
         try:
             name, values, defaults = _split(data)
-            entry = (self._formats.get(name) or self.find(name)).decode(values)
+            form = self._formats.get(name) or self.find(name)
+            try:
+                entry = form.decode(values)
+            except msgspec.ValidationError as error:
+                cause = _explain_refusal(form.kind, values, _decode_names(defaults), error)
+                raise ValueError(cause) from error
             # Usually this release has written the data, and the comparison needs no Python code.
             if (again := _encode(entry)) != (given := bytes(values)):
                 _check_same_values(type(entry), given, again, _decode_names(defaults))
         except (msgspec.DecodeError, RecursionError) as error:
             raise ValueError(f"the data is no valid entry: {error}") from error
         return entry
+
+    def decode_query(self, data: bytes) -> Any:
+        """Like `decode`, for data that no leader has checked."""
+        if len(data) > _SHALLOW_BYTES:
+            _check_size(data)
+        return self.decode(data)
 
     def find(self, name: str) -> _Format:
         """Return the format of the class `name`. Raises ValueError unless there is exactly one."""
@@ -146,14 +211,16 @@ class EntryAdmission:
     def __init__(self, base: type | UnionType) -> None:
         self._decoder = decoder_of(base)
         self.classes = {kind.__name__: kind for kind in _classes_of(base)}
-        self._formats: dict[type, _Format] = {}
+        formats = []
         schemas = {}
         for name, kind in sorted(self.classes.items()):
             try:
-                self._formats[kind] = self._decoder.find(name)
+                formats.append(self._decoder.find(name))
                 schemas[name] = schema_of(kind)
             except (TypeError, ValueError, NameError, RecursionError) as error:
                 raise ConfigError(f"the entry class {name} is invalid: {error}") from error
+        #: The beginnings of the entries that have no field with a default.
+        self._complete_prefixes = tuple(form.prefix for form in formats if not form.has_defaults)
         #: The schemas of all classes, as this member sends them to the others.
         self.schemas = _encode(schemas)
 
@@ -164,24 +231,17 @@ class EntryAdmission:
             others: the `schemas` that differ from this member's, by the label of their member.
         """
         if len(data) > _SHALLOW_BYTES:
-            _check_depth(data)
+            _check_size(data)
         try:
-            entry = self._decoder.decode(data)
+            data = self._complete(data)
+            kind: type = type(self._decoder.decode(data))
         except ValueError as error:
-            raise ValueError(
-                f"the leader cannot read it: {error}. If it is new, complete the rollout"
-            ) from None
-        kind: type = type(entry)
-        if (form := self._formats.get(kind)) is None:
+            advice = ". If it is new, complete the rollout" if others else ""
+            raise ValueError(f"the leader cannot read it: {error}{advice}") from None
+        if kind.__name__ not in self.classes:
             raise ValueError(f"{kind.__name__} was defined after the node: import it earlier")
-        if form.has_defaults:
-            _, values, defaults = _split(data)
-            complete = _with_all_fields(kind, values, _decode_names(defaults))
-            # msgspec does not check a default, so an added one can be invalid: `name: str = None`.
-            if complete != data and not is_same(entry, self._decoder.decode(complete)):
-                raise ValueError(f"JSON cannot hold a default of {kind.__name__}: send each field")
-            data = complete
-        for label, schemas in others.items():
+        # During a rollout, all of them usually have the same release. One check is enough then.
+        for schemas, label in {schemas: label for label, schemas in others.items()}.items():
             try:
                 _check_for_member(_decode_schemas(schemas).get(kind.__name__), kind, data)
             except ValueError as error:
@@ -191,6 +251,14 @@ class EntryAdmission:
                 ) from None
         return data
 
+    def _complete(self, data: bytes) -> bytes:
+        """Return a proposal with its missing fields, which count for the limit before `decode`."""
+        if not data.startswith(self._complete_prefixes):
+            name, values, defaults = _split(data)
+            if (kind := self.classes.get(name)) and _format_of(kind).has_defaults:
+                return _with_all_fields(kind, values, _decode_names(defaults))
+        return data
+
 
 def _check_for_member(schema: Schema | None, kind: type, data: bytes) -> None:
     """Raise ValueError unless a member with `schema` for the class `kind` can read `data`."""
@@ -198,7 +266,7 @@ def _check_for_member(schema: Schema | None, kind: type, data: bytes) -> None:
         raise ValueError(f"it has no class {kind.__name__}")
     if schema != schema_of(kind):
         name, values, defaults = _split(data)
-        SchemaCheck(schema, _decode_names(defaults), checks_scalars=True).run(name, _decode(values))
+        SchemaCheck(schema, _decode_names(defaults), checks_scalars=True).run(name, values)
 
 
 def _split(data: bytes) -> tuple[str, msgspec.Raw, msgspec.Raw]:
@@ -221,11 +289,10 @@ def _with_all_fields(kind: type, values: msgspec.Raw, ignorable: list[str]) -> b
         ignorable: `$defaults` of the writer, which can have another release.
     """
     name = kind.__name__
-    given = _decode(values)
-    check = SchemaCheck(schema_of(kind), ignorable)
-    check.run(name, given)
-    parts: dict[str, object] = {name: given if check.has_added else values}
-    own = [field for field, has_default in check.has_default.items() if has_default]
+    check = SchemaCheck(schema_of(kind), ignorable, max_fields=_MAX_VALUES)
+    check.run(name, values)
+    parts: dict[str, object] = {name: check.values if check.has_added else values}
+    own = check.fields_with_default()
     if defaults := [*dict.fromkeys(ignorable + own)]:
         parts[_DEFAULTS] = defaults
     return _encode(parts)
@@ -233,44 +300,37 @@ def _with_all_fields(kind: type, values: msgspec.Raw, ignorable: list[str]) -> b
 
 def _check_same_values(kind: type, given: bytes, written: bytes, ignorable: list[str]) -> None:
     """Raise ValueError if the JSON that `kind` has written has other values than the given one."""
-    normalized = []
-    for values in map(_decode, (given, written)):
-        check = SchemaCheck(schema_of(kind), ignorable)
-        check.run(kind.__name__, values)
-        for holder, name in check.ignored:
-            del holder[name]
-        normalized.append(values)
-    before, after = normalized
-    for name, value in before.items():
-        if value != after.get(name):
-            raise ValueError(
-                f"its type or `__post_init__` would change the value of `{kind.__name__}.{name}`"
-            )
+    before, after = (SchemaCheck(schema_of(kind), ignorable) for _ in range(2))
+    if before.run(kind.__name__, given) == after.run(kind.__name__, written):
+        return
+    # The order of a column can differ, because a set has none.
+    kept = {(path, value) for path, _, column in after.columns for value in column}
+    changes = (
+        f"`{path}`, which is {value!r:.60}"
+        for path, _, column in before.columns
+        for value in column
+        if (path, value) not in kept
+    )
+    raise ValueError(f"`__post_init__` would change {next(changes, 'a value')}")
 
 
-def _check_depth(data: bytes) -> None:
-    """Raise ValueError if JSON is nested too deeply. Only the methods of `bytes` read it."""
-    if data.count(b"[") + data.count(b"{") <= _MAX_DEPTH:
+def _check_size(data: bytes) -> None:
+    """Raise ValueError for too many or too deep values. Only the methods of `bytes` read `data`."""
+    containers = data.count(b"[") + data.count(b"{")
+    if containers <= _MAX_DEPTH and (len(data) < _MAX_VALUES or data.count(b",") < _MAX_VALUES):
         return
     unescaped = data.replace(b"\\\\", b"").replace(b'\\"', b"")
     marks = unescaped.translate(_TO_BRACKETS, _OTHER_BYTES).replace(b'""', b"")
-    brackets = b"".join(marks.split(b'"')[::2])  # without those in strings
+    # Remove the marks in strings. An entry with more strings than this exceeds the limit anyway.
+    marks = b"".join(marks.split(b'"', 4 * _MAX_VALUES)[::2])
+    # Each value follows a comma or an opening bracket.
+    if len(marks) - marks.count(b"]") > _MAX_VALUES:
+        raise too_many_values(_MAX_VALUES)
+    brackets = marks.replace(b",", b"")
     for _ in range(_MAX_DEPTH):
         brackets = brackets.replace(b"[]", b"")  # removes the innermost level
     if brackets:
         raise ValueError(f"its values are nested more than {_MAX_DEPTH} times")
-
-
-def is_same(one: Any, other: Any) -> bool:
-    """Like `==`, but a dataclass needs no `__eq__`, and a tuple can become a list, as in JSON."""
-    if is_dataclass(one):
-        pairs = ((getattr(one, field.name), getattr(other, field.name)) for field in fields(one))
-        return type(one) is type(other) and all(starmap(is_same, pairs))
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(is_same(one[key], other[key]) for key in one)
-    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(is_same, one, other))
-    return bool(one == other)
 
 
 @lru_cache(16)

@@ -10,8 +10,10 @@ of *records*: the entry class, and the classes that it contains. Example:
     class Point:                record 1: x       scalars ["int", "null"]
         x: int | None
 
-`SchemaCheck` compares decoded JSON with a schema. It handles all values of one field together, for
-example each `x` of a list of points. So its work in Python depends little on the size of an entry.
+`SchemaCheck` reads JSON by a schema, and returns its *meaning*. The meaning does not depend on the
+spelling of a time or a number, on the order of a set, or on fields that a reader may ignore. The
+check handles all values of one field together, as a *column*: for example, each `x` of a list of
+points. So it needs little Python code for each value.
 
 A schema does not describe constraints such as a maximum, or the checks in `__post_init__`.
 """
@@ -19,19 +21,22 @@ A schema does not describe constraints such as a maximum, or the checks in `__po
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+import math
+from collections.abc import Callable, Collection, Hashable, Iterable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cache
-from itertools import chain
-from typing import Any, Final, get_origin
+from functools import cache, lru_cache
+from itertools import chain, islice
+from typing import Any, Final, Literal, Union, get_origin, get_type_hints
 from uuid import UUID
 
 import msgspec
 from msgspec import UNSET, Struct, field
 from msgspec import inspect as types
+
+from raftify.wire.entry_values import meaning_of
 
 #: The types without parts. Each has a name in a schema, and msgspec's description.
 _SCALARS: Final = (
@@ -50,8 +55,17 @@ _SCALARS: Final = (
     ("uuid", UUID, types.UUIDType),
 )
 _SCALAR_NAMES: Final[dict[type, str]] = {described: name for name, _, described in _SCALARS}
-_SCALAR_LISTS: Final = {name: list[kind] for name, kind, _ in _SCALARS}  # type: ignore[valid-type]
+_SCALAR_TYPES: Final = {name: kind for name, kind, _ in _SCALARS}
+#: JSON has only one spelling for each value of these types.
+_ONE_SPELLING: Final = frozenset({"null", "bool", "int", "str"})
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder().decode
+#: The JSON does not depend on the order of a set or a dict.
+_encode_sorted = msgspec.json.Encoder(order="deterministic").encode
+#: Keeps the text of each fraction. A `float` would lose the digits of a `Decimal`.
+_decode_exactly = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
 
 class Shape(Struct, omit_defaults=True):
@@ -99,55 +113,83 @@ _ANY: Final = Shape(is_any=True)
 @cache
 def schema_of(kind: type) -> Schema:
     """Return the schema of an entry class. Raises TypeError or NameError for an invalid hint."""
-    builder = _Builder()
-    builder.shape_of(types.type_info(kind))
+    builder = _Builder(is_stored=True)
+    builder.shape_of(types.type_info(kind), kind.__name__)
     return builder.schema
 
 
-class _Builder:
-    """Converts msgspec's description of a class to a schema."""
+def check_result_type(hint: object) -> bool:
+    """Raise like `schema_of` if JSON cannot hold a result. Return True if it can have a record."""
+    builder = _Builder(is_stored=False)
+    builder.shape_of(types.type_info(hint), "result")
+    return bool(builder.schema)
 
-    def __init__(self) -> None:
+
+def has_records(shape: Shape) -> bool:
+    """Return True if a value of `shape` can be a record, or contain one."""
+    parts = [shape.items, *(shape.positions or ()), *(shape.mapping or ())]
+    return bool(shape.records) or any(map(has_records, filter(None, parts)))
+
+
+class _Builder:
+    """Converts msgspec's description of a class to a schema. A `path` names a field in errors.
+
+    Args:
+        is_stored: a later release reads the values again, so their meaning must not shift.
+    """
+
+    def __init__(self, *, is_stored: bool) -> None:
         self.schema: Schema = []
+        self._is_stored = is_stored
         self._positions: dict[type, int] = {}
 
-    def shape_of(self, kind: types.Type) -> Shape:
+    def shape_of(self, kind: types.Type, path: str) -> Shape:
         shape = Shape()
-        self._add(shape, kind)
+        self._add(shape, kind, path)
         return shape
 
-    def _add(self, shape: Shape, kind: types.Type) -> None:
+    def _add(self, shape: Shape, kind: types.Type, path: str) -> None:
         """Let `shape` accept the values of `kind`, too."""
         match kind:
             case types.Metadata():
-                self._add(shape, kind.type)
+                self._add(shape, kind.type, path)
             case types.UnionType():
                 for alternative in kind.types:
-                    self._add(shape, alternative)
+                    self._add(shape, alternative, path)
             case types.EnumType():
-                shape.choices += _texts_of(kind.cls)
+                shape.choices += _texts_of(kind.cls) if self._is_stored else ()
             case types.LiteralType():
                 shape.choices += kind.values
             case types.CollectionType():
-                shape.items = self.shape_of(kind.item_type)
+                shape.items = self.shape_of(kind.item_type, path)
                 shape.is_set = isinstance(kind, types.SetType | types.FrozenSetType)
             case types.TupleType():
-                shape.positions = [self.shape_of(item) for item in kind.item_types]
+                shape.positions = [self.shape_of(item, path) for item in kind.item_types]
             case types.DictType():
-                shape.mapping = self.shape_of(kind.key_type), self.shape_of(kind.value_type)
+                shape.mapping = self._key_of(kind, path), self.shape_of(kind.value_type, path)
             case types.NamedTupleType():
-                shape.positions = [self.shape_of(each.type) for each in kind.fields]
-            case types.StructType(array_like=True):
+                shape.positions = [self.shape_of(each.type, path) for each in kind.fields]
+            case types.StructType(array_like=True) if self._is_stored:
                 raise TypeError(f"{kind.cls.__name__} has `array_like`, which ignores extra values")
             case types.DataclassType() | types.TypedDictType() | types.StructType():
-                shape.records.append(self._position_of(kind))
+                shape.records.append(self._position_of(kind, path))
             case _ if type(kind) in _SCALAR_NAMES:
                 shape.scalars.append(_SCALAR_NAMES[type(kind)])
             case _:
+                _check_custom_type(kind, path)
                 shape.is_any = True
 
+    def _key_of(self, kind: types.DictType, path: str) -> Shape:
+        key = self.shape_of(kind.key_type, path)
+        if key.items or key.positions or key.records or {"null", "bool"} & {*key.scalars}:
+            raise TypeError(
+                f"the keys of `{path}` must be texts, numbers, times or enums, because the keys of "
+                "JSON are texts: use a list of pairs"
+            )
+        return key
+
     def _position_of(
-        self, kind: types.DataclassType | types.TypedDictType | types.StructType
+        self, kind: types.DataclassType | types.TypedDictType | types.StructType, path: str
     ) -> int:
         """Return the position of a class in the schema. Add the class if it is new."""
         if kind.cls not in self._positions:
@@ -155,22 +197,46 @@ class _Builder:
             self._positions[kind.cls] = len(self.schema)
             self.schema.append(record)
             for each in kind.fields:
-                record.fields[each.encode_name] = self._field_of(each)
+                inner = f"{path}.{each.name}"
+                shape = self.shape_of(each.type, inner)
+                if self._is_stored:
+                    record.fields[each.encode_name] = _field_of(kind.cls, each, shape, inner)
             if isinstance(kind, types.StructType) and kind.tag_field and kind.tag is not None:
                 record.tag = kind.tag_field, kind.tag
                 record.fields[kind.tag_field] = Field(_ANY)
         return self._positions[kind.cls]
 
-    def _field_of(self, described: types.Field) -> Field:
-        shape = self.shape_of(described.type)
-        default = described.default
-        if _is_constant(described.default_factory):
-            default = described.default_factory()
-        elif described.default_factory is not msgspec.NODEFAULT:
-            return Field(shape)  # each member could get another value, such as the time
-        if default is msgspec.NODEFAULT or default is UNSET:
-            return Field(shape, is_optional=not described.required)
-        return Field(shape, msgspec.json.decode(_encode_sorted(default)))
+
+def _check_custom_type(kind: types.Type, path: str) -> None:
+    """Raise TypeError for a class that no value of JSON has, unlike `object` or `Iterable`."""
+    if isinstance(kind, types.CustomType):
+        cls = get_origin(kind.cls) or kind.cls
+        if not any(issubclass(each, cls) for each in (str, int, float, list, dict)):
+            raise TypeError(
+                f"`{path}` has the type {cls.__name__}, which JSON cannot hold: use `str`, a "
+                "number or a dataclass, and convert the value where you need it"
+            )
+
+
+def _field_of(owner: type, described: types.Field, shape: Shape, path: str) -> Field:
+    """Return a field of the class `owner`, with its default if each member gets the same one."""
+    default = described.default
+    if _is_constant(described.default_factory):
+        default = described.default_factory()
+    elif described.default_factory is not msgspec.NODEFAULT:
+        return Field(shape)  # each member could get another value, such as the time
+    if default is msgspec.NODEFAULT or default is UNSET:
+        return Field(shape, is_optional=not described.required)
+    hint = get_type_hints(get_origin(owner) or owner)[described.name]
+    # Python does not check a default, so it can be invalid: `name: str = None`.
+    with suppress(TypeError, msgspec.ValidationError):
+        data = _encode_sorted(default)
+        if meaning_of(msgspec.json.decode(data, type=hint)) == meaning_of(default):
+            return Field(shape, _decode(data))
+    raise TypeError(
+        f"the default of `{path}` is {default!r:.60}, which its type or JSON cannot hold: correct "
+        "the type hint, or allow None and use that as the default"
+    )
 
 
 def _texts_of(enum: type[Enum]) -> list[str]:
@@ -194,131 +260,204 @@ def _is_constant(factory: object) -> bool:
     )
 
 
-def _encode_sorted(value: object) -> bytes:
-    """Return JSON that does not depend on the order of a set or a dict."""
-    return msgspec.json.encode(value, order="deterministic")
-
-
 class SchemaCheck:
-    """Checks the decoded JSON of one entry against a schema, and adds its missing fields.
+    """Reads the JSON of one entry by a schema, and adds its missing fields.
 
     Args:
         ignorable: the fields that the schema may lack. A nested one has a path: "points.z".
-        checks_scalars: False if msgspec has decoded the entry with this very class.
+        checks_scalars: False if msgspec decodes the entry with this very class.
+        max_fields: the limit for the fields of all records together, with the added ones.
     """
 
     def __init__(
-        self, schema: Schema, ignorable: Collection[str] = (), *, checks_scalars: bool = False
+        self,
+        schema: Schema,
+        ignorable: Collection[str] = (),
+        *,
+        checks_scalars: bool = False,
+        max_fields: float = math.inf,
     ) -> None:
         self._schema = schema
-        self._ignorable = ignorable
+        self._ignorable = {*ignorable}
         self._checks_scalars = checks_scalars
-        #: A missing field was added, with its default.
+        self._max_fields = max_fields
+        self._field_count = 0
+        #: The decoded JSON. `has_added` says that it has got a missing field, with its default.
+        self.values: object = None
         self.has_added = False
-        #: By the path of a field: whether it has its default in each place of the entry.
-        self.has_default: dict[str, bool] = {}
-        #: The objects with an ignorable field that the schema lacks, and the name of that field.
-        self.ignored: list[tuple[dict[str, Any], str]] = []
+        #: The path of each field, its description, and its meanings. Inner fields come first.
+        self.columns: list[tuple[str, Field, list[Hashable]]] = []
 
-    def run(self, name: str, fields: object) -> None:
-        """Raise ValueError unless the class `name` reads all of `fields`. Sort each set in them."""
-        self._check(_ENTRY, [fields], name)
+    def run(self, name: str, data: bytes | msgspec.Raw) -> Hashable:
+        """Return the meaning of the fields `data`. Raise ValueError unless `name` reads all."""
+        self.values = _decode_exactly(data)
+        return self._read(_ENTRY, [self.values], name)[0]
 
-    def _check(self, shape: Shape, values: list[Any], path: str) -> None:
+    def fields_with_default(self) -> list[str]:
+        """Return the path of each field that has its default in each place of the entry."""
+        has_default: dict[str, bool] = {}
+        for path, described, meanings in self.columns[:]:
+            is_default = described.default is not UNSET
+            if is_default:
+                default = self._read(described.shape, [_copy_of(described.default)], path)[0]
+                is_default = meanings.count(default) == len(meanings)
+            has_default[path] = is_default and has_default.get(path, True)
+        return [_inner_path(path) for path, is_default in has_default.items() if is_default]
+
+    def _read(self, shape: Shape, values: list[Any], path: str) -> list[Hashable]:
+        """Return the meaning of each of `values`."""
         if shape.is_any:
-            return
-        kinds = dict.fromkeys(map(type, values))
-        for kind in kinds:
-            same: list[Any] = values
-            if len(kinds) > 1:
-                same = [each for each in values if type(each) is kind]
-            if kind is list:
-                self._check_arrays(shape, same, path)
-            elif kind is dict:
-                self._check_objects(shape, same, path)
-            elif self._checks_scalars and not _accepts(shape, same):
-                raise ValueError(f"the type of `{path}` does not allow this {kind.__name__} value")
-
-    def _check_arrays(self, shape: Shape, arrays: list[list[Any]], path: str) -> None:
-        if shape.items is not None:
-            self._check(shape.items, list(chain.from_iterable(arrays)), path)
-            for array in arrays if shape.is_set else ():
-                array.sort(key=_encode_sorted)
-        elif shape.positions is not None and {*map(len, arrays)} == {len(shape.positions)}:
-            for position, item in enumerate(shape.positions):
-                self._check(item, [array[position] for array in arrays], path)
-        else:
-            raise ValueError(f"`{path}` cannot have this list")
-
-    def _check_objects(self, shape: Shape, objects: list[dict[str, Any]], path: str) -> None:
+            return [*map(_encode_sorted, _decode(_encode(values)))]
+        kinds = {*map(type, values)}
+        if list not in kinds and dict not in kinds:
+            is_exact = not self._checks_scalars and _ONE_SPELLING.issuperset(shape.scalars)
+            if is_exact and msgspec.Raw not in kinds:
+                return values
+            return _read_scalars(shape, values, path)
+        if len(kinds) > 1:
+            return _in_groups(values, map(type, values), lambda _, x: self._read(shape, x, path))
+        if list in kinds:
+            return self._read_arrays(shape, values, path)
         if shape.mapping is not None:
-            keys, values = shape.mapping
-            if self._checks_scalars and not _accepts_keys(keys, [*chain.from_iterable(objects)]):
-                raise ValueError(f"`{path}` cannot have these keys")
-            self._check(values, [value for each in objects for value in each.values()], path)
-            return
-        count = 0
-        for position in shape.records:
-            record = self._schema[position]
-            same = objects
-            if record.tag is not None:
-                name, tag = record.tag
-                # Only a union needs the tag.
-                implied = tag if len(shape.records) == 1 else None
-                same = [each for each in objects if each.setdefault(name, implied) == tag]
-            count += len(same)
-            self._check_record(record, same, path)
-        if count != len(objects):
-            raise ValueError(f"`{path}` cannot have this object")
+            return self._read_dicts(shape.mapping, values, path)
+        return self._read_objects(shape, values, path)
 
-    def _check_record(self, record: Record, objects: list[dict[str, Any]], path: str) -> None:
-        names = record.fields.keys()
-        for each in objects:
-            if each.keys() != names:
-                self._complete(record, each, path)
+    def _read_arrays(self, shape: Shape, arrays: list[list[Any]], path: str) -> list[Hashable]:
+        if shape.items is not None:
+            items = iter(self._read(shape.items, [*chain.from_iterable(arrays)], path))
+            collect = frozenset if shape.is_set else tuple
+            return [collect(islice(items, len(array))) if array else () for array in arrays]
+        if shape.positions is None or {*map(len, arrays)} != {len(shape.positions)}:
+            size = None if shape.positions is None else len(shape.positions)
+            raise _refusal(path, next(array for array in arrays if len(array) != size))
+        columns = [
+            self._read(item, [array[position] for array in arrays], path)
+            for position, item in enumerate(shape.positions)
+        ]
+        return _rows_of(columns, len(arrays))
+
+    def _read_dicts(
+        self, mapping: tuple[Shape, Shape], dicts: list[dict[str, Any]], path: str
+    ) -> list[Hashable]:
+        keys: list[Any] = [*chain.from_iterable(dicts)]
+        if not (mapping[0].is_any or mapping[0].scalars == ["str"]):
+            keys = _read_scalars(mapping[0], keys, path, as_keys=True)
+        values = self._read(mapping[1], [*chain.from_iterable(map(dict.values, dicts))], path)
+        pairs = zip(keys, values, strict=True)
+        # Two spellings of a key are one key. As in msgspec, the later one counts.
+        return [frozenset(dict(islice(pairs, len(each))).items()) for each in dicts]
+
+    def _read_objects(self, shape: Shape, objects: list[Any], path: str) -> list[Hashable]:
+        records = [self._schema[position] for position in shape.records]
+        if not records:
+            raise _refusal(path, objects[0])
+        if records[0].tag is None:
+            return self._read_record(records[0], objects, path)
+        name, first_tag = records[0].tag
+        by_tag = {_encode(record.tag[1]): record for record in records if record.tag}
+
+        def read(tag: Hashable, same: list[Any]) -> list[Hashable]:
+            if tag not in by_tag:
+                raise _refusal(path, same[0])
+            return self._read_record(by_tag[tag], same, path)
+
+        implied = first_tag if len(records) == 1 else None  # only a union needs the tag
+        return _in_groups(objects, [_encode(o.setdefault(name, implied)) for o in objects], read)
+
+    def _read_record(self, record: Record, objects: list[Any], path: str) -> list[Hashable]:
+        self._field_count += len(objects) * len(record.fields)
+        if self._field_count > self._max_fields:
+            raise too_many_values(self._max_fields)
+        for name in sorted({*chain.from_iterable(objects)} - record.fields.keys()):
+            if _inner_path(f"{path}.{name}") not in self._ignorable:
+                raise ValueError(f"`{path}` has no field {name!r:.60}")
+        columns = []
         for name, described in record.fields.items():
             values = [each[name] for each in objects if name in each]
-            self._check(described.shape, values, f"{path}.{name}")
-            key = _inner_path(path, name)
-            is_default = values.count(described.default) == len(values)
-            self.has_default[key] = is_default and self.has_default.get(key, True)
+            if len(values) < len(objects) and not described.is_optional:
+                values = self._complete(objects, name, described, path)
+            meanings = self._read(described.shape, values, f"{path}.{name}")
+            self.columns.append((f"{path}.{name}", described, meanings))
+            if len(values) < len(objects):
+                found = iter(meanings)
+                meanings = [next(found) if name in each else UNSET for each in objects]
+            columns.append(meanings)
+        return _rows_of(columns, len(objects))
 
-    def _complete(self, record: Record, given: dict[str, Any], path: str) -> None:
-        """Handle the unknown and the missing fields of one object."""
-        for name in given:
-            if name not in record.fields:
-                if _inner_path(path, name) not in self._ignorable:
-                    raise ValueError(f"`{path}` has no field {name!r:.60}")
-                self.ignored.append((given, name))
-        for name, described in record.fields.items():
-            if name not in given and not described.is_optional:
-                if described.default is UNSET:
-                    raise ValueError(f"`{path}.{name}` is missing, and has no constant default")
-                # A copy, because the check can change the value.
-                given[name] = msgspec.to_builtins(described.default)
-                self.has_added = True
+    def _complete(self, objects: list[Any], name: str, described: Field, path: str) -> list[Any]:
+        """Add the field `name` to each object that lacks it. Return its values."""
+        if described.default is UNSET:
+            raise ValueError(f"`{path}.{name}` is missing, and has no constant default")
+        self.has_added = True
+        default = _copy_of(described.default)
+        return [each.setdefault(name, default) for each in objects]
 
 
-def _inner_path(path: str, name: str) -> str:
-    """Return the path of a field without the entry class: "points.z" for "Set.points" and "z"."""
-    return f"{path}.{name}".partition(".")[2]
+def too_many_values(limit: float) -> ValueError:
+    return ValueError(
+        f"it has more than {limit:,} values, and their check would delay the heartbeats: divide it "
+        "into several entries, or pack the data into a field of the type `bytes`"
+    )
 
 
-def _accepts(shape: Shape, values: list[Any]) -> bool:
-    """Return True if `shape` accepts all `values`, which are scalars of one type."""
-    choices = {choice for choice in shape.choices if type(choice) is type(values[0])}
-    others = [*{*values} - choices]
-    for name in shape.scalars:
-        with suppress(msgspec.ValidationError):
-            msgspec.convert(others, _SCALAR_LISTS.get(name, list))
-            return True
-    return not others
+def _refusal(path: str, value: object) -> ValueError:
+    return ValueError(f"the type of `{path}` does not allow {_encode(value).decode():.60}")
 
 
-def _accepts_keys(shape: Shape, keys: list[str]) -> bool:
-    """Return True if `shape` accepts the keys of objects. JSON writes a number there as a text."""
-    if shape.is_any or not keys or _accepts(shape, keys):
-        return True
-    with suppress(msgspec.DecodeError):
-        return all(_accepts(shape, [msgspec.json.decode(key, type=int | float)]) for key in keys)
-    return False
+def _copy_of(default: object) -> object:
+    """Return a default as `_decode_exactly` would. The check can add fields to the result."""
+    return _decode_exactly(_encode(default))
+
+
+def _inner_path(path: str) -> str:
+    """Return the path of a field without the entry class: "points.z" for "Set.points.z"."""
+    return path.partition(".")[2]
+
+
+def _rows_of(columns: list[list[Hashable]], count: int) -> list[Hashable]:
+    """Return `count` tuples, each with one value of each column."""
+    return [*zip(*columns, strict=True)] if columns else [()] * count
+
+
+def _in_groups(
+    values: list[Any], keys: Iterable[Hashable], read: Callable[[Any, list[Any]], list[Hashable]]
+) -> list[Hashable]:
+    """Call `read` for the values of each key. Return its results in the order of `values`."""
+    keys = [*keys]
+    groups: dict[Hashable, list[Any]] = {}
+    for key, value in zip(keys, values, strict=True):
+        groups.setdefault(key, []).append(value)
+    results = {key: iter(read(key, same)) for key, same in groups.items()}
+    return [next(results[key]) for key in keys]
+
+
+def _read_scalars(
+    shape: Shape, values: list[Any], path: str, *, as_keys: bool = False
+) -> list[Hashable]:
+    """Return `values` as msgspec writes them after it has read them with the types of `shape`."""
+    if not values:
+        return values
+    read = _scalar_reader(_encode([shape.scalars, shape.choices]), as_keys=as_keys)
+    # JSON writes a number as a text if it is a key, and only then.
+    given = [{key: None} for key in values] if as_keys else values
+    try:
+        usual: list[Any] = _decode(_encode(read(_encode(given))))
+    except msgspec.ValidationError:
+        if len(values) == 1:
+            raise _refusal(path, values[0]) from None
+        # One of the halves has the wrong value.
+        half = len(values) // 2
+        _read_scalars(shape, values[:half], path, as_keys=as_keys)
+        return _read_scalars(shape, values[half:], path, as_keys=as_keys)
+    return [*chain.from_iterable(usual)] if as_keys else usual
+
+
+@lru_cache(256)
+def _scalar_reader(described: bytes, *, as_keys: bool) -> Callable[[bytes], object]:
+    """Return the decoder for a list of scalars. `described` has the scalars and the choices."""
+    names, choices = _decode(described)
+    kinds: list[Any] = [_SCALAR_TYPES[name] for name in names]
+    kinds += [Literal[choice] for choice in choices]
+    kind: Any = Union[*kinds] if kinds else tuple[()]  # no scalar is a tuple
+    item: Any = dict[kind, None] if as_keys else kind
+    return msgspec.json.Decoder(list[item]).decode

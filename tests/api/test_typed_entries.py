@@ -8,7 +8,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
 from typing import Any, Self, TypeVar, assert_type
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -188,6 +191,31 @@ async def test_an_invalid_query_is_no_fault_of_the_program(cluster: Cluster) -> 
     assert not list(node.runtime.call_records.take_faults())
 
 
+@dataclass
+class Localize(AbstractLogEntry[datetime]):
+    at: datetime
+
+
+class Localizer(Tally):
+    entry_type = query_type = Localize
+
+    async def apply(self, entry: Localize) -> datetime:  # type: ignore[override]
+        return entry.at.astimezone(ZoneInfo("Europe/Berlin"))
+
+    async def query(self, query: Localize) -> datetime:
+        return await self.apply(query)
+
+
+@simulated(machine=Localizer)
+async def test_a_local_time_works_in_the_repeated_hour(
+    cluster: SimulatedCluster[Localizer],
+) -> None:
+    entry = Localize(datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin")))
+    async with cluster.client() as client:
+        results = [await client.propose(entry), await client.query(entry)]
+    assert [*map(str, results)] == ["2027-10-31 02:30:00+01:00"] * 2
+
+
 async def test_the_form_of_raftify_for_rust_needs_no_types() -> None:
     class LogEntry(AbstractLogEntry):
         def __init__(self, text: str) -> None:
@@ -245,6 +273,11 @@ class UnknownResult(AbstractLogEntry["Missing"]):  # type: ignore[name-defined]
     pass
 
 
+@dataclass
+class PathResult(AbstractLogEntry[list[Path]]):
+    pass
+
+
 class UndecoratedBatch(Store):
     def batch(self) -> Iterator[None]:  # type: ignore[override]
         yield
@@ -274,6 +307,7 @@ def store_of(entry_type: Any) -> Store:
         (store_of(Set | NoDataclass), "NoDataclass"),
         (store_of(UnknownHint), "UnknownHint"),
         (store_of(UnknownResult), "UnknownResult"),
+        (store_of(PathResult), "PathResult is invalid: `result` has the type Path"),
         (UndecoratedBatch(), "UndecoratedBatch.batch"),
         (AsyncBatch(), "AsyncBatch.batch"),
     ],

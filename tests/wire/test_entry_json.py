@@ -4,8 +4,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from ipaddress import IPv4Address
+from pathlib import Path
 from typing import Any
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -104,13 +107,105 @@ class Corner(Point):
     [(list[Any], [b"\xff"]), (dict, {1: 2}), (str, b"hi"), (Point, Corner()), (Any, float("inf"))],
 )
 def test_a_value_that_would_change_is_refused(kind: type, value: object) -> None:
-    with pytest.raises(ConfigError, match="`value`"):
+    with pytest.raises(ConfigError, match=r"`Set\.value"):
         release(("value", kind))("a", value).encode()
 
 
 def test_a_field_without_a_comparison_is_checked_too() -> None:
-    with pytest.raises(ConfigError, match="`value`"):
+    with pytest.raises(ConfigError, match=r"`Set\.value"):
         release(("value", Any, field(compare=False)))("a", b"bytes").encode()
+
+
+@dataclass
+class Hidden:
+    data: Any = field(compare=False)
+
+
+@dataclass
+class AlwaysEqual:
+    data: Any
+    __hash__ = object.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("kind", [Hidden, AlwaysEqual])
+def test_the_check_does_not_trust_the_comparison_of_a_nested_class(kind: Any) -> None:
+    with pytest.raises(ConfigError, match=r"`Set\.value\[0\]\.data` is b'bytes'"):
+        release(("value", list[kind]))("a", [kind(b"bytes")]).encode()
+
+
+def test_an_error_has_the_path_and_the_value() -> None:
+    entry = release(("rows", dict[str, list[float]]))("a", {"x": [1.0, float("nan")]})
+    with pytest.raises(ConfigError, match=r"`Set\.rows\['x'\]\[1\]` is nan, which JSON cannot"):
+        entry.encode()
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+def test_a_time_in_the_repeated_hour_keeps_its_instant_and_its_offset(fold: int) -> None:
+    time = datetime(2027, 10, 31, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin"))
+    kind = release(("at", datetime))
+    assert kind.decode(kind("a", time).encode()).at.isoformat() == time.isoformat()
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "value"),
+    [
+        (datetime, b'"2027-01-04T12:00:00.123Z"', datetime(2027, 1, 4, 12, 0, 0, 123000, UTC)),
+        (datetime, b'"2027-01-04T12:00:00+00:00"', datetime(2027, 1, 4, 12, tzinfo=UTC)),
+        (Decimal, b"0", Decimal(0)),
+        (Decimal, b"0.12345678901234567890123", Decimal("0.12345678901234567890123")),
+    ],
+)
+def test_each_spelling_of_a_value_is_admitted(kind: type, text: bytes, value: object) -> None:
+    entry_class = release(("value", kind), ("ttl", int, 0))
+    data = EntryAdmission(entry_class).admit(b'{"Set":{"key":"a","value":%b}}' % text, {})
+    assert entry_class.decode(data).value == value
+
+
+def test_an_int_can_stand_for_a_decimal() -> None:
+    kind = release(("amount", Decimal))
+    assert kind.decode(EntryAdmission(kind).admit(kind("a", 0).encode(), {})).amount == 0
+
+
+def test_a_refusal_mentions_a_rollout_only_if_the_releases_differ() -> None:
+    admission, data = EntryAdmission(release()), b'{"Set":{"key":5}}'
+    with pytest.raises(ValueError, match=r"`Set\.key` does not allow 5$"):
+        admission.admit(data, {})
+    with pytest.raises(ValueError, match="rollout"):
+        admission.admit(data, {"node 2": EntryAdmission(release(("ttl", int, 0))).schemas})
+
+
+class Model:
+    """A class with type hints that is no dataclass, like a model of pydantic."""
+
+    name: str
+
+
+@pytest.mark.parametrize("kind", [Path, IPv4Address, Model, dict[tuple[int, int], str]])
+def test_a_type_that_cannot_work_is_refused_before_any_value(kind: Any) -> None:
+    inner = make_dataclass("Inner", [("place", kind | None)])
+    with pytest.raises(ConfigError, match=r"`Set\.value\.place`.*: use "):
+        EntryAdmission(release(("value", list[inner])))  # type: ignore[valid-type]
+
+
+@pytest.mark.parametrize("count", [30_000, 300_000])
+def test_the_leader_refuses_an_entry_whose_check_would_take_long(count: int) -> None:
+    """The omitted fields count, too."""
+    admission = EntryAdmission(release(("points", list[Point])))
+    template = b'{"Set":{"key":"a","points":[%b{}]}}'
+    assert admission.admit(template % (b"{}," * 9_999), {}).count(b'"x":0') == 10_000
+    with pytest.raises(ValueError, match="more than 50,000 values"):
+        admission.admit(template % (b"{}," * count), {})
+
+
+def test_only_the_values_of_an_entry_count_for_its_limit() -> None:
+    kind = release(("texts", list[str]))
+    data = kind('",[{' * 100_000, [","] * 49_000).encode()
+    assert EntryAdmission(kind).admit(data, {}) == data
+    with pytest.raises(ConfigError, match="more than 50,000 values"):
+        kind("a", [","] * 200_000).encode()
 
 
 def test_decode_explains_a_call_with_a_decoded_entry() -> None:

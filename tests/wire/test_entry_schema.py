@@ -121,6 +121,14 @@ def test_a_new_field_passes_only_with_its_default(added: object, other_value: ob
         assert not is_admitted(new("a", other_value).encode(), leader, member)
 
 
+def test_a_record_in_a_set_can_get_a_field() -> None:
+    """A further field changes the sorted order of the JSON of these records."""
+    old, new = (release(("points", frozenset[kind])) for kind in (Point, Point3))  # type: ignore[valid-type]
+    data = new("a", frozenset(map(Point3, [1, 10, 9]))).encode()
+    assert is_admitted(data, new, old)
+    assert old.decode(data).points == frozenset(map(Point, [1, 10, 9]))
+
+
 def test_the_leader_adds_the_missing_fields() -> None:
     """So a later release with another default reads the same entry."""
     leader = EntryAdmission(release(("point", Point3), ("ttl", int, 0)))
@@ -137,10 +145,10 @@ def test_a_new_nested_field_can_have_the_name_of_another_field() -> None:
 
 
 @pytest.mark.parametrize("added", [("name", str, None), ("limit", float | None, math.inf)])
-def test_the_leader_adds_no_default_that_json_cannot_hold(added: object) -> None:
-    """No member could decode the completed entry, so all of them paused."""
-    new = release(added)
-    assert not is_admitted(release()("a").encode(), new, new)
+def test_a_default_that_json_cannot_hold_is_refused(added: Any) -> None:
+    """The leader added it to an entry. No member could decode the result, so all of them paused."""
+    with pytest.raises(ConfigError, match=rf"default of `Set\.{added[0]}`"):
+        EntryAdmission(release(added))
 
 
 def test_a_set_in_a_named_tuple_can_have_any_order() -> None:

@@ -1,0 +1,105 @@
+"""Checks that a value has the same meaning after its way through JSON.
+
+Python does not enforce type hints, and JSON has few types. So bytes under the hint `Any` would
+silently arrive as a text, and `float("inf")` as None. The writer of an entry, a query or a result
+therefore decodes its own JSON, and compares this *copy* with the value.
+
+`==` cannot decide that. A class can ignore fields in it, or have none. And a time in the hour that
+a zone repeats each autumn is equal to no time of another zone. So `meaning_of` converts both sides
+to plain values. For example, 02:30 in Berlin and its copy, 02:30+01:00, both become the text of
+the latter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import cache
+from types import NoneType
+from typing import Any, Final
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect as types
+
+from raftify.errors.arguments import short_repr
+
+#: `==` compares the meaning of these types.
+_PLAIN: Final = frozenset({NoneType, bool, int, float, str, bytes, Decimal, UUID, date, timedelta})
+_TIMES: Final = (datetime, time)
+
+
+def meaning_of(value: Any) -> Hashable:
+    """Return an object that is equal for values with the same meaning.
+
+    A record means its class and its fields. A time means its clock and its offset, but not its
+    zone. A tuple means the same as a list, and `5` the same as `5.0` and `Decimal(5)`.
+    """
+    kind: type = type(value)
+    if kind in _PLAIN:
+        return value  # type: ignore[no-any-return]
+    if (names := _field_names(kind)) is not None:
+        return kind, *[meaning_of(getattr(value, name)) for name in names]
+    if isinstance(value, _TIMES):
+        return datetime, value.isoformat()
+    if isinstance(value, list | tuple):
+        return list, _meanings_of(value)
+    if isinstance(value, dict):
+        return dict, frozenset(zip(_meanings_of(value), _meanings_of(value.values()), strict=True))
+    if isinstance(value, set | frozenset):
+        return set, frozenset(_meanings_of(value))
+    return bytes(value) if kind in (bytearray, memoryview, msgspec.Raw) else value
+
+
+def _meanings_of(values: Any) -> tuple[Hashable, ...]:
+    is_plain = _PLAIN.issuperset(map(type, values))  # this is usual, and needs no Python code
+    return tuple(values if is_plain else map(meaning_of, values))
+
+
+@cache
+def _field_names(kind: type) -> tuple[str, ...] | None:
+    """Return the fields of a dataclass or of a similar class. Return None for another class."""
+    described = types.type_info(kind)
+    if isinstance(described, types.DataclassType | types.StructType):
+        return tuple(field.name for field in described.fields)
+    return None
+
+
+def explain_change(value: object, copy: object, path: str) -> str:
+    """Describe the innermost part of `value` that has another meaning in `copy`."""
+    parts, copies = _parts_of(value), _parts_of(copy)
+    if parts.keys() == copies.keys():
+        for step, part in parts.items():
+            if meaning_of(part) != meaning_of(copies[step]):
+                return explain_change(part, copies[step], path + step)
+    return (
+        f"`{path}` is {short_repr(value)}, but would arrive as {short_repr(copy)}: give it the "
+        "type hint of this value, and do not change it in `__post_init__`"
+    )
+
+
+def explain_unwritable(value: object, path: str) -> str:
+    """Describe the innermost part of `value` that JSON cannot hold. Return "" if there is none."""
+    try:
+        if b"null" not in msgspec.json.encode(value):
+            return ""
+        is_unwritable = isinstance(value, float)  # NaN or infinite
+    except (TypeError, ValueError):
+        is_unwritable = True
+    for step, part in _parts_of(value).items():
+        if text := explain_unwritable(part, path + step):
+            return text
+    return f"`{path}` is {short_repr(value)}, which JSON cannot hold" if is_unwritable else ""
+
+
+def _parts_of(value: Any) -> dict[str, object]:
+    """Return the values in a record or a collection, by their step in a path."""
+    if isinstance(value, dict):
+        return {f"[{short_repr(key)}]": part for key, part in value.items()}
+    if isinstance(value, list | tuple):
+        return {f"[{position}]": part for position, part in enumerate(value)}
+    if isinstance(value, set | frozenset):
+        return {f"{{{short_repr(part)}}}": part for part in value}
+    kind: type = type(value)
+    return {f".{name}": getattr(value, name) for name in _field_names(kind) or ()}
