@@ -13,11 +13,11 @@ from examples.support.children import TOP
 from tests.docs.pages.blocks import PAGES, blocks_of
 
 #: Users do not have the checkout's settings. `make lint` checks raftify itself. The skipped
-#: packages take a third of the time, and the documented code uses none of their types.
+#: packages take much time, and the documented code uses none of their types.
 SETTINGS = """
 [mypy]
 follow_imports = silent
-[mypy-aiohttp.*,cryptography.*,opentelemetry.*,rich.*]
+[mypy-cryptography.*,opentelemetry.*,rich.*]
 follow_imports = skip
 # The guides for deployments import this module of the examples.
 [mypy-store]
