@@ -11,8 +11,12 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from raftify.concurrency.tasks import settle
+from raftify.config.secret import generate_secret
+from raftify.transport.own_network.transport import TOO_LARGE
 from tests.docs.pages.blocks import blocks_of
 from tests.support.pages import DOCS
+from tests.support.ports import free_ports
+from tests.support.programs import program, read_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -57,3 +61,20 @@ async def test_the_network_loses_no_connection_if_calls_are_cancelled(guide: Pat
             responses = await asyncio.gather(*start_calls(b"wait", POOL_CONNECTIONS))
         await network["session"]().close()
     assert responses == [b"wait"] * POOL_CONNECTIONS
+
+
+async def test_the_route_refuses_a_large_body_before_its_end(guide: Path) -> None:
+    [port] = free_ports(1)
+    settings = {"PORT": str(port), "CLUSTER": f"127.0.0.1:{port}"}
+    async with program(
+        "app.py", cwd=guide, RAFTIFY_SECRET=generate_secret(), **settings
+    ) as process:
+        await read_until(process, "Uvicorn running")
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        try:
+            head = b"POST /raft HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % (200 << 20)
+            writer.write(head + bytes((1 << 20) + 1))
+            async with asyncio.timeout(20):
+                await reader.readuntil(TOO_LARGE)
+        finally:
+            writer.transport.abort()

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import AsyncIterable
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -51,6 +52,12 @@ from raftify.wire.framing import first_chunk, pack_batch, pack_schemas
 _OVERDUE: Final = 1.2
 #: A chunk of a snapshot fits into one step, together with its offset and its checksum.
 _CHUNK_BYTES: Final = STEP_BYTES - 64
+#: The limits for a request whose signature is not checked yet. A member stays far below them.
+_MAX_REQUEST_BYTES: Final = 2 * STEP_BYTES
+_READ_SECONDS: Final = 4 * PROGRESS_TIMEOUT
+#: The responses after these limits. They have no signature, like `WRONG_SECRET`.
+TOO_LARGE: Final = b"raftify: the request is too large"
+TOO_SLOW: Final = b"raftify: the request has not arrived in time"
 
 
 class NetworkTransport(SendingTransport):
@@ -101,6 +108,19 @@ class NetworkTransport(SendingTransport):
         server, self._server = self._server, None
         if server is not None:
             await server.close(grace=deadline.remaining())
+
+    async def handle_stream(self, stream: AsyncIterable[bytes]) -> bytes:
+        """Read a request within the limits, and `handle` it."""
+        body = bytearray()
+        try:
+            async with asyncio.timeout(_READ_SECONDS):
+                async for part in stream:
+                    if len(body) + len(part) > _MAX_REQUEST_BYTES:
+                        return TOO_LARGE
+                    body += part
+        except TimeoutError:
+            return TOO_SLOW
+        return await self.handle(bytes(body))
 
     async def handle(self, data: bytes) -> bytes:
         """See `Raft.handle`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -11,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify import Config, Raft
+from raftify import Config, MemStorage, Raft
 from raftify.concurrency.tasks import settle
 from raftify.config.secret import generate_secret
 from raftify.core.types import Message, MessageType
@@ -24,6 +25,7 @@ from raftify.errors import (
     PermissionDenied,
 )
 from raftify.testing import MemoryNetwork
+from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.network import flip_bit
 from raftify.transport.interface import Handshake
 from raftify.transport.own_network import transport
@@ -92,6 +94,22 @@ async def test_no_request_makes_a_node_open_its_directory(tmp_path: Path) -> Non
     )
     assert response.error.kind == PeerUnreachable.__name__
     assert [*tmp_path.iterdir()] == []  # noqa: ASYNC240
+
+
+@virtual_time
+async def test_a_stream_is_read_only_up_to_a_size_and_a_time() -> None:
+    async def stream(part: bytes, *, count: int, pause: float = 0) -> AsyncIterator[bytes]:
+        for _ in range(count):
+            await asyncio.sleep(pause)
+            yield part
+
+    network = MemoryNetwork().network("a:1")
+    raft = Raft.bootstrap(1, "a:1", MemStorage(), Echo(), network=network, secret=SECRET)
+    async with raft:
+        assert await raft.handle(stream(bytes(1024), count=1024)) == WRONG_SECRET
+        assert await raft.handle(stream(bytes(1024), count=1025)) == transport.TOO_LARGE
+        assert await raft.handle(stream(b"x", count=59, pause=1)) == WRONG_SECRET
+        assert await raft.handle(stream(b"x", count=61, pause=1)) == transport.TOO_SLOW
 
 
 async def test_a_client_with_another_secret_is_told_so() -> None:
