@@ -114,8 +114,12 @@ class ReconnectPolicy:
         self._lost_since = None
         self._tls_failures.reset()
 
-    def on_connection_lost(self, now: float) -> Reaction:
-        """React to a peer that cannot be reached, or that has closed the stream or is stopping."""
+    def on_connection_lost(self, now: float, *, may_be_down: bool = True) -> Reaction:
+        """React to a peer that cannot be reached, or that has closed the stream or is stopping.
+
+        Args:
+            may_be_down: False if this failure is no sign that the peer has ended.
+        """
         is_first_failure = self.is_connected
         pause = _SHORT_PAUSE
         if is_first_failure:
@@ -129,7 +133,7 @@ class ReconnectPolicy:
             clear_queue=self._is_lost_for_long(now),
             report_unreachable=self.may_report_unreachable(now),
             log=is_first_failure,
-            report_down=not is_first_failure and not self._is_lost_for_long(now),
+            report_down=may_be_down and not is_first_failure and not self._is_lost_for_long(now),
         )
 
     def on_refused(self, error: PeerRejected | PermissionDenied, now: float) -> Reaction:
@@ -140,7 +144,7 @@ class ReconnectPolicy:
         """
         if isinstance(error, PeerRejected):
             return replace(self._drop_messages(_REJECTED_PAUSE, now), rejection=error)
-        reaction = replace(self.on_connection_lost(now), report_down=False)
+        reaction = self.on_connection_lost(now, may_be_down=False)
         return replace(reaction, rejection=error) if self._is_lost_for_long(now) else reaction
 
     def on_tls_failure(self, reason: str, now: float) -> Reaction:

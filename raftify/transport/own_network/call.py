@@ -99,6 +99,8 @@ class NetworkCall:
         #: The time limit of the step that waits for its response.
         self._limit: asyncio.Timeout | None = None
         self._is_interrupted = False
+        #: The last step may have arrived, and has no signed response.
+        self.is_unanswered = False
 
     async def send(
         self, message: bytes | None, timeout: float, *, per_step: bool = False
@@ -147,6 +149,7 @@ class NetworkCall:
         request.timeout_ms = milliseconds(deadline.remaining())
         self._request = pb.NetworkRequest(call_id=request.call_id, step=request.step + 1)
         signed = self._network.signer.sign_request(request.SerializeToString())
+        self.is_unanswered = True
         data = await self._use_network(signed.encode(), deadline)
         if data == WRONG_SECRET:
             # Without a signature, this response does not prove that a mutation had no effect.
@@ -155,6 +158,7 @@ class NetworkCall:
         content = signed.verify_response(data)
         if content is None:
             raise self._lost(f"the response is not the result of `raft.handle`: {data[:100]!r}")
+        self.is_unanswered = False
         try:
             response = codec.parse(pb.NetworkResponse, content)
         except MalformedMessage as error:
@@ -172,6 +176,7 @@ class NetworkCall:
             async with limit:
                 response: object = await self._network.send(self._address, request)
         except PeerUnreachable as error:
+            self.is_unanswered = False  # nothing was sent
             raise PeerUnreachable(f"cannot connect to {self._address}: {error}") from error
         except Exception as error:
             if not limit.expired():

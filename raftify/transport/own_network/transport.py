@@ -9,6 +9,9 @@ example, the leader is killed just after a heartbeat. When the next heartbeat is
 follower's empty batch is refused, and so is its next attempt. `ReconnectPolicy` then reports the
 leader as down, which starts an election. The same calls tell a node that has lost its disk of its
 old cluster.
+
+Only a refused connection or a signed response shows that a peer is down. The server of a running
+peer can also respond with the status 429, or close a connection, and any outsider can cause that.
 """
 
 from __future__ import annotations
@@ -153,21 +156,21 @@ class _MessageSender(PeerSender):
         self._network = network
 
     async def _connect_and_send(self) -> Pause:
+        self._handshake = self._service.handshake(self._peer_id)
+        call = NetworkCall(self._network, self.address, MESSAGES, peer_metadata(self._handshake))
         try:
-            await self._run_stream()
+            await self._run_stream(call)
         except (PeerRejected, PermissionDenied) as error:
             return self._on_refused(error)
         except (PeerUnreachable, OutcomeUnknown, NodeStopped) as error:
-            return self._on_connection_lost(str(error))
+            return self._on_connection_lost(str(error), may_be_down=not call.is_unanswered)
         except RaftifyError as error:
             return self._on_stream_error(str(error))
         return NO_PAUSE
 
-    async def _run_stream(self) -> None:
+    async def _run_stream(self, call: NetworkCall) -> None:
         """Send batches until the handshake is outdated, or `close` is complete."""
         queue, timeout = self._queue, self._config.request_timeout
-        self._handshake = self._service.handshake(self._peer_id)
-        call = NetworkCall(self._network, self.address, MESSAGES, peer_metadata(self._handshake))
         schemas = self._handshake.entry_schemas
         await call.send(pack_batch([]) if schemas is None else pack_schemas(schemas), timeout)
         self._on_connected()

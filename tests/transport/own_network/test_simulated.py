@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from raftify.testing.fault_injection.context import draw_run_config
 from raftify.testing.invariants import AllInvariants
-from raftify.testing.simulation import SimulatedCluster, simulate
+from raftify.testing.simulation import SimulatedCluster, own_network, simulate
 from tests.robustness.simulation import network_run
 from tests.support.machines import Tally
 from tests.support.simulation import stop_all
@@ -28,6 +29,36 @@ def test_a_killed_leader_of_an_idle_cluster_is_replaced_before_the_election_time
         await stop_all(cluster)
 
     simulate(scenario, machine=Tally, seed=seed, observers=[AllInvariants()], own_network=True)
+
+
+@pytest.mark.parametrize("outcome", [b"429 Too Many Requests", b"", ConnectionResetError()])
+def test_a_busy_server_of_the_leader_causes_no_election(
+    outcome: bytes | Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    busy: set[str] = set()
+    deliver = own_network._send
+
+    async def send(network: Any, source: Any, address: str, request: bytes) -> bytes:
+        if address not in busy:
+            return await deliver(network, source, address, request)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    async def scenario(cluster: SimulatedCluster[Tally]) -> None:
+        await cluster.start(3, first_leader=1)
+        await asyncio.sleep(2)
+        leader = cluster.nodes[1]
+        term = leader.raft.metrics().term
+        busy.add(leader.raft.get_peers()[1].address)
+        await asyncio.sleep(cluster.config.election_timeout / 4)
+        busy.clear()
+        await asyncio.sleep(2 * cluster.config.election_timeout)
+        assert (leader.leads, leader.raft.metrics().term) == (True, term)
+        await stop_all(cluster)
+
+    monkeypatch.setattr(own_network, "_send", send)
+    simulate(scenario, machine=Tally, observers=[AllInvariants()], own_network=True)
 
 
 def test_one_seed_in_ten_has_an_own_network() -> None:
