@@ -44,11 +44,15 @@ def main() -> int:
 
 
 async def run(arguments: argparse.Namespace) -> None:
+    config = create_config(arguments)
     with listen("--http-addr", arguments.http_addr) as listener:
         async with aiohttp.ClientSession() as session:
-            raft = create_node(arguments, HttpNetwork(session))
+            raft = create_node(arguments, config, HttpNetwork(session))
             app = KvApi(
-                raft, arguments.http_addr, finds_cluster=bool(arguments.cluster)
+                raft,
+                arguments.http_addr,
+                is_protected=config.tls is not None,  # a secret also sets `tls`
+                finds_cluster=bool(arguments.cluster),
             ).create_app()
             # The server starts first and stops last, because the node needs it to hear the others.
             async with serving(app, listener), raft:
@@ -58,19 +62,24 @@ async def run(arguments: argparse.Namespace) -> None:
                 await raft.wait_until_stopped()
 
 
-def create_node(arguments: argparse.Namespace, network: HttpNetwork) -> Raft[KvStore]:
-    """Return a node with this example's own storage and network. A node with data resumes."""
-    address = arguments.http_addr
-    log_dir = log_dir_of(arguments, address)
+def create_config(arguments: argparse.Namespace) -> Config:
     secret = Config.load().secret
-    config = Config(
+    return Config(
         secret=secret,
         # On loopback, the route /raft needs no more protection than the other routes.
-        insecure=not secret and address.startswith(("127.", "localhost:")),
+        insecure=not secret and arguments.http_addr.startswith(("127.", "localhost:")),
         tick_interval=arguments.tick,
         cluster_id=arguments.cluster_id,
         snapshot_entries=arguments.snapshot_entries,
     )
+
+
+def create_node(
+    arguments: argparse.Namespace, config: Config, network: HttpNetwork
+) -> Raft[KvStore]:
+    """Return a node with this example's own storage and network. A node with data resumes."""
+    address = arguments.http_addr
+    log_dir = log_dir_of(arguments, address)
     if arguments.cluster:
         return Raft.open(
             KvStore(),

@@ -23,11 +23,15 @@ from raftify.errors import NoLeader, OutcomeUnknown, RaftifyError
 
 
 class KvApi:
-    """The HTTP API of one node, which listens on `address`."""
+    """The HTTP API of one node, which listens on `address`. `ClusterApi` explains the options."""
 
-    def __init__(self, raft: Raft[KvStore], address: str, *, finds_cluster: bool = False) -> None:
+    def __init__(
+        self, raft: Raft[KvStore], address: str, *, is_protected: bool, finds_cluster: bool = False
+    ) -> None:
         self._raft = raft
-        self._cluster = ClusterApi(raft, address, address, finds_cluster=finds_cluster)
+        self._cluster = ClusterApi(
+            raft, address, address, is_protected=is_protected, finds_cluster=finds_cluster
+        )
         # It repeats an entry if the leader fails, and the state machine receives the entry once.
         self._session = raft.session()
 

@@ -51,7 +51,12 @@ async def run(arguments: argparse.Namespace) -> None:
             TradeStreams(raft) as streams,
         ):
             app = MatchApi(raft, streams).create_app()
-            cluster = ClusterApi(raft, raft_addr_of(arguments), arguments.http_addr)
+            cluster = ClusterApi(
+                raft,
+                raft_addr_of(arguments),
+                arguments.http_addr,
+                is_protected=config.tls is not None,  # a secret also sets `tls`
+            )
             app.routes.extend(cluster.routes())
             await serve_http(raft, app, listener, on_shutdown=streams.close)
 

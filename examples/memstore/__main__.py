@@ -45,7 +45,8 @@ async def run_node(options: argparse.Namespace, listener: socket.socket) -> None
         if ticket is not None:
             await raft.join_cluster([ticket], timeout=START_SECONDS)
         await raft.ready(timeout=START_SECONDS)
-        await serve_http(raft, listener)
+        # A secret also sets `tls`.
+        await serve_http(raft, listener, is_protected=config.tls is not None)
 
 
 def parse_options() -> argparse.Namespace:

@@ -18,13 +18,20 @@ MAX_BODY_BYTES = 64 << 20
 
 RAFT = web.AppKey("raft", Raft[HashStore])
 routes = web.RouteTableDef()
+admin_routes = web.RouteTableDef()
 
 
-async def serve_http(raft: Raft[HashStore], listener: socket.socket) -> None:
-    """Serve the HTTP API until the node stops or the call is cancelled."""
+async def serve_http(raft: Raft[HashStore], listener: socket.socket, *, is_protected: bool) -> None:
+    """Serve the HTTP API until the node stops or the call is cancelled.
+
+    `is_protected` says that the node has a secret or certificates. It then has no `admin_routes`,
+    because these do not authenticate their callers.
+    """
     app = web.Application(middlewares=[errors_as_json], client_max_size=MAX_BODY_BYTES)
     app[RAFT] = raft
     app.add_routes(routes)
+    if not is_protected:
+        app.add_routes(admin_routes)
     runner = web.AppRunner(app, access_log=None)
     await runner.setup()
     try:
@@ -134,22 +141,22 @@ async def debug(request: web.Request) -> web.Response:
 # The following routes also accept GET, because raftify for Rust uses that method.
 
 
-@routes.post("/leave")
-@routes.get("/leave", allow_head=False)
+@admin_routes.post("/leave")
+@admin_routes.get("/leave", allow_head=False)
 async def leave(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     await raft.leave()
     return web.json_response({"left": raft.get_id()})
 
 
-@routes.post("/snapshot")
-@routes.get("/snapshot", allow_head=False)
+@admin_routes.post("/snapshot")
+@admin_routes.get("/snapshot", allow_head=False)
 async def create_snapshot(request: web.Request) -> web.Response:
     return web.json_response({"index": await request.app[RAFT].admin.make_snapshot()})
 
 
-@routes.post("/transfer_leader/{id}")
-@routes.get("/transfer_leader/{id}", allow_head=False)
+@admin_routes.post("/transfer_leader/{id}")
+@admin_routes.get("/transfer_leader/{id}", allow_head=False)
 async def transfer_leader(request: web.Request) -> web.Response:
     text = request.match_info["id"]
     if not (text.isascii() and text.isdigit()):
@@ -159,8 +166,8 @@ async def transfer_leader(request: web.Request) -> web.Response:
     return web.json_response({"leader_id": int(text)})
 
 
-@routes.post("/campaign")
-@routes.get("/campaign", allow_head=False)
+@admin_routes.post("/campaign")
+@admin_routes.get("/campaign", allow_head=False)
 async def campaign(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     node_id, conf = raft.get_id(), raft.metrics().membership.conf_state
@@ -174,8 +181,8 @@ async def campaign(request: web.Request) -> web.Response:
     return web.json_response({"campaigning": node_id})
 
 
-@routes.post("/demote/{term}/{leader_id}")
-@routes.get("/demote/{term}/{leader_id}", allow_head=False)
+@admin_routes.post("/demote/{term}/{leader_id}")
+@admin_routes.get("/demote/{term}/{leader_id}", allow_head=False)
 async def demote(request: web.Request) -> web.Response:
     """Give up leadership. Both numbers are ignored, because only an election may set them."""
     raft = request.app[RAFT]
@@ -183,8 +190,8 @@ async def demote(request: web.Request) -> web.Response:
     return web.json_response({"demoted": raft.get_id()})
 
 
-@routes.post("/leave_joint")
-@routes.get("/leave_joint", allow_head=False)
+@admin_routes.post("/leave_joint")
+@admin_routes.get("/leave_joint", allow_head=False)
 async def leave_joint(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     index_before = raft.metrics().membership.index

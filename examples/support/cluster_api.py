@@ -1,9 +1,15 @@
-"""The HTTP routes that create and change a cluster, as in the examples of openraft."""
+"""The HTTP routes that create and change a cluster, as in the examples of openraft.
+
+These routes do not authenticate their callers. So a node with a secret or certificates refuses each
+route that administers the cluster. It does not ask for the secret, because HTTP would expose it.
+"""
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Any
 
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
@@ -24,12 +30,20 @@ from raftify.errors import ConfChangeRejected, NoLeader, RaftifyError
 class ClusterApi:
     """The routes of one node. `raft_addr` and `http_addr` are the addresses of this node.
 
+    `is_protected` says that the node has a secret or certificates.
     With `finds_cluster`, the node knows the other addresses, and needs no /init or /add-learner.
     """
 
     def __init__(
-        self, raft: Raft, raft_addr: str, http_addr: str, *, finds_cluster: bool = False
+        self,
+        raft: Raft,
+        raft_addr: str,
+        http_addr: str,
+        *,
+        is_protected: bool,
+        finds_cluster: bool = False,
     ) -> None:
+        self._is_protected = is_protected
         self._finds_cluster = finds_cluster
         self._raft = raft
         self._raft_addr = raft_addr
@@ -37,12 +51,18 @@ class ClusterApi:
         self._has_one_port = raft_addr == http_addr
 
     def routes(self) -> list[Route]:
+        administration = {
+            "/init": self.init,
+            "/add-learner": self.add_learner,
+            "/change-membership": self.change_membership,
+            "/transfer-leader": self.transfer_leader,
+            "/snapshot": self.snapshot,
+        }
         return [
-            Route("/init", self.init, methods=["POST"]),
-            Route("/add-learner", self.add_learner, methods=["POST"]),
-            Route("/change-membership", self.change_membership, methods=["POST"]),
-            Route("/transfer-leader", self.transfer_leader, methods=["POST"]),
-            Route("/snapshot", self.snapshot, methods=["POST"]),
+            *(
+                Route(path, refuse if self._is_protected else handler, methods=["POST"])
+                for path, handler in administration.items()
+            ),
             Route("/metrics", self.metrics),
             Route("/list-nodes", self.list_nodes),
         ]
@@ -113,6 +133,14 @@ class ClusterApi:
 
     async def list_nodes(self, _request: Request) -> Response:
         return nodes_response(self._raft.metrics().membership)
+
+
+async def refuse(_request: Request) -> Response:
+    raise HTTPException(
+        HTTPStatus.FORBIDDEN,
+        "this node has a secret or certificates, and this route does not check them: use "
+        "raftify-cli or raftify.create_client. Start a new cluster with --cluster",
+    )
 
 
 def http_addr(peer: Peer) -> str:

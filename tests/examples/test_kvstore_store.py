@@ -110,7 +110,7 @@ def test_the_readme_lists_every_route() -> None:
     text = (TOP / "examples" / "kvstore" / "README.md").read_text()
     documented = re.findall(r"^\| `(GET|POST) (/\S+)`", text, re.MULTILINE)
     raft = Mock(spec=Raft)
-    routes = KvApi(raft, "127.0.0.1:2").create_app().routes
+    routes = KvApi(raft, "127.0.0.1:2", is_protected=False).create_app().routes
     existing = [
         (method, r.path) for r in routes if isinstance(r, Route) for method in r.methods or ()
     ]
