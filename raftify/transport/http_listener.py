@@ -51,7 +51,7 @@ async def _listen(server: web.Server, address: Address) -> AsyncIterator[None]:
         stack.push_async_callback(_close, server)
         try:
             resolved = await resolve_own_address(address)
-            for own in map(Address, dict.fromkeys(resolved)):
+            for own in map(Address, resolved):
                 family = socket.AF_INET6 if ":" in own.host else socket.AF_INET
                 listener = socket.create_server((own.host.strip("[]"), own.port), family=family)
                 stack.enter_context(listener).settimeout(0)

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import socket
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import grpc
 import pytest
 
+from raftify import create_client
 from raftify.api.raft import Raft
 from raftify.config import Config
-from raftify.errors import ConfigError
+from raftify.config.secret import generate_secret
+from raftify.errors import AddressInUse, ConfigError, TransportError
 from raftify.storage.memory import MemStorage
 from raftify.transport import grpc_transport
-from raftify.transport.grpc_transport import GrpcTransport
+from raftify.transport.grpc_transport import GrpcTransport, resolve_own_address
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.network.proxy import ProxyNetwork
@@ -48,6 +53,17 @@ class NameServer:
         if answer is None:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return self._resolve(answer, *arguments, **options)
+
+
+def set_addresses(monkeypatch: pytest.MonkeyPatch, name: str, *hosts: str) -> None:
+    """Let `name` resolve to `hosts`, as lines in /etc/hosts do."""
+    resolve = socket.getaddrinfo
+
+    def getaddrinfo(host: str, *arguments: Any, **options: Any) -> Any:
+        found = hosts if host == name else [host]
+        return [record for each in found for record in resolve(each, *arguments, **options)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
 @pytest.fixture(autouse=True)
@@ -129,3 +145,70 @@ async def test_the_advertised_name_need_not_be_known_locally() -> None:
     )  # fmt: skip
     async with asyncio.timeout(20), raft:
         assert await raft.propose(b"entry") == b"entry:1"
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("second", ["127.0.0.2", "127.0.0.1"])
+async def test_a_name_with_two_addresses_and_a_secret(
+    monkeypatch: pytest.MonkeyPatch, second: str
+) -> None:
+    """A name has the same address twice if two lines of /etc/hosts contain it."""
+    set_addresses(monkeypatch, "localhost", "127.0.0.1", second)
+    port, secret = free_port(), generate_secret()
+    raft = Raft.bootstrap(
+        1, f"localhost:{port}", MemStorage(), Tally(), make_config(), secret=secret
+    )
+    async with asyncio.timeout(20), raft:
+        for count, host in enumerate(["127.0.0.1", second], 1):
+            async with create_client(f"{host}:{port}", secret=secret) as client:
+                assert await client.propose(b"entry") == b"entry:%d" % count
+
+
+@pytest.mark.real
+async def test_a_link_local_address_of_a_name_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The resolver adds the interface to such an address, but gRPC does not get it."""
+
+    def bind(_: socket.socket, where: tuple[Any, ...]) -> None:
+        if where[0] == "fe80::1" and len(where) == 2:
+            raise OSError(errno.EINVAL, "Invalid argument")
+
+    set_addresses(monkeypatch, NAME, "fe80::1%1", FOREIGN)
+    monkeypatch.setattr(socket.socket, "bind", bind)
+    assert await resolve_own_address(f"{NAME}:7171") == [f"{FOREIGN}:7171"]
+
+
+@pytest.mark.real
+async def test_a_missing_address_does_not_hide_a_forbidden_port(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """For example, `localhost:80` on a machine without IPv6."""
+    errors = [OSError(errno.EACCES, "forbidden"), OSError(errno.EADDRNOTAVAIL, "missing")]
+    set_addresses(monkeypatch, "localhost", "127.0.0.1", FOREIGN)
+    monkeypatch.setattr(socket.socket, "bind", Mock(side_effect=errors))
+    with pytest.raises(ConfigError) as raised:
+        await resolve_own_address("localhost:80")
+    assert raised.value.__cause__ is errors[0]
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("is_taken", [False, True])
+async def test_a_failure_in_grpc_reports_its_cause(
+    monkeypatch: pytest.MonkeyPatch, is_taken: bool
+) -> None:
+    """Another program can take the port after the node has tested it."""
+    port = free_port()
+    with socket.socket() as other:
+
+        def fail(_: str) -> int:
+            if is_taken:
+                other.bind(("127.0.0.1", port))
+                other.listen()
+            raise RuntimeError("Failed to bind")
+
+        server = Mock(grpc.aio.Server, add_insecure_port=fail)
+        monkeypatch.setattr(grpc_transport, "create_server", Mock(return_value=server))
+        transport = GrpcTransport(f"127.0.0.1:{port}", Config(), LOGGER)
+        with pytest.raises(TransportError) as raised:
+            await transport.start(FakeNode(1))
+    await transport.stop(grace=0)
+    assert isinstance(raised.value, AddressInUse) == is_taken
