@@ -27,7 +27,7 @@ from tests.support.network.proxy import ProxyNetwork
 from tests.support.ports import free_port
 from tests.transport.fakes import LOGGER, FakeNode
 
-NAME = "node-1.raft"
+NAME = "node-1.localhost"
 #: Reserved for documentation (RFC 5737), so no machine has it.
 FOREIGN = "192.0.2.1"
 
@@ -212,3 +212,33 @@ async def test_a_failure_in_grpc_reports_its_cause(
             await transport.start(FakeNode(1))
     await transport.stop(grace=0)
     assert isinstance(raised.value, AddressInUse) == is_taken
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("others", [[], [FOREIGN]])
+async def test_a_name_with_only_loopback_addresses_ends_the_start(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, others: list[str]
+) -> None:
+    """Debian gives a machine's own name 127.0.1.1, so the other machines would find no node."""
+    set_addresses(monkeypatch, "debian", "127.0.1.1", *others)
+    port = free_port()
+
+    def open_node(listen_address: str | None) -> Raft[Tally]:
+        return Raft.open(
+            Tally(), address=f"debian:{port}", cluster=[f"debian:{port}"], data_dir=tmp_path,
+            listen_address=listen_address, insecure=True, config=make_config(),
+        )  # fmt: skip
+
+    async with asyncio.timeout(20):
+        with pytest.raises(ConfigError, match=rf"127\.0\.1\.1:{port}"):
+            async with open_node(None):
+                pass
+        async with open_node(f"127.0.1.1:{port}") as raft:
+            await raft.ready()
+
+
+@pytest.mark.real
+async def test_a_name_can_also_have_a_loopback_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    set_addresses(monkeypatch, "debian", "127.0.1.1", FOREIGN)
+    monkeypatch.setattr(socket.socket, "bind", Mock())
+    assert await resolve_own_address("debian:7171") == ["127.0.1.1:7171", f"{FOREIGN}:7171"]
