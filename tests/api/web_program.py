@@ -2,7 +2,7 @@
 
 import os
 
-from fastapi import FastAPI
+from fastapi import FastAPI, Request, Response
 
 from raftify import Raft
 from tests.support.machines import Tally
@@ -14,3 +14,8 @@ raft = Raft.open(
     data_dir=os.environ["DATA_DIR"],
 )
 app = FastAPI(lifespan=raft.lifespan)
+
+
+@app.post("/")
+async def propose(request: Request) -> Response:
+    return Response(await raft.propose(await request.body(), timeout=30))
