@@ -19,8 +19,8 @@ A snapshot of unknown duration, such as the first one, counts as long. A member 
 turn if it is the only member, if its previous snapshot was short (at most half an election
 timeout), or if no leader answers. It also does not wait if a caller or a follower needs the
 snapshot, and nothing shows that it will be long. The leader keeps its leadership if the pause is
-short, if no healthy voter can take over, or if a follower has requested a snapshot to replace its
-state.
+short, if no healthy voter can take over, or if a follower depends on it. Such a follower has
+requested a snapshot to replace its state, receives a snapshot, or is far behind.
 
 Invariants:
 
@@ -39,6 +39,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+from raftify.core.progress import ProgressState
 from raftify.errors import DeadlineExceeded, NodeStopped, RaftifyError
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
@@ -74,6 +75,7 @@ class SnapshotTurns:
         self._leader_transfer = leader_transfer
         self._timeout = config.request_timeout
         self._max_turn = config.snapshot_timeout
+        self._keep_entries = config.snapshot_keep_entries
         self._election_timeout = config.election_timeout
         #: The last pause that a member has reported to this node as the leader, in seconds.
         self._reported_pause: float | None = None
@@ -202,7 +204,7 @@ class SnapshotTurns:
                     return
             elif loop.time() >= others_first_until and self._request(state.node_id):
                 is_long = self._expected_pause(is_urgent=is_urgent) > self._limit
-                if may_transfer and is_long and not self._is_requested():
+                if may_transfer and is_long and not self._has_dependent_follower():
                     may_transfer = False
                     await self._transfer_leadership()
                 if self._state.is_leader:  # also if no other voter can take over
@@ -212,15 +214,29 @@ class SnapshotTurns:
                 continue
             await asyncio.sleep(_ASK_INTERVAL)
 
-    def _is_requested(self) -> bool:
-        """Return True if a follower needs a snapshot of its whole log, to replace its state.
+    def _has_dependent_follower(self) -> bool:
+        """Return True if a follower would have to begin again with another leader.
 
-        Each new leader adds an entry to that log, so after a transfer the snapshot is too old.
+        If that follower needs longer than the time between two snapshots, it would never catch up.
+        So the leader stays, although its snapshot pauses the writes.
+
+        On a slow link, heartbeats wait behind the data, and the follower seems inactive. So the
+        state of its progress counts instead, which becomes PROBE when the connection fails.
         """
-        return any(
-            progress.pending_request_snapshot and not self._activity.is_inactive(node_id)
-            for node_id, progress in self._raw.status().progress.items()
-        )
+        kept_after = self._state.committed - self._keep_entries
+        for node_id, progress in self._raw.status().progress.items():
+            if node_id == self._state.node_id:
+                continue
+            # The snapshot must cover the follower's whole log, to which a new leader adds an entry.
+            if progress.pending_request_snapshot and not self._activity.is_inactive(node_id):
+                return True
+            # A new leader would send its own snapshot from the first byte.
+            if progress.state is ProgressState.SNAPSHOT:
+                return True
+            # Only the leader keeps older entries for a follower. A new one would send a snapshot.
+            if progress.state is ProgressState.REPLICATE and progress.matched < kept_after:
+                return True
+        return False
 
     async def _transfer_leadership(self) -> None:
         """Transfer the leadership to a healthy voter, preferably the last one with a snapshot.

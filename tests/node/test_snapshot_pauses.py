@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import pytest
 
 from raftify.errors import RaftifyError
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.support.lifecycle import add_machines, start
 from tests.support.machines import Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated
@@ -54,7 +54,10 @@ with_slow_snapshots = partial(
 
 
 async def longest_gap(
-    cluster: SimulatedCluster, seconds: float, until: Callable[[], bool] = lambda: False
+    cluster: SimulatedCluster,
+    seconds: float,
+    until: Callable[[], bool] = lambda: False,
+    entry: bytes = b"x",
 ) -> float:
     """Write for `seconds` or until `until()`; return the longest time without a write."""
     loop = asyncio.get_running_loop()
@@ -62,7 +65,7 @@ async def longest_gap(
     async with cluster.client() as client:
         while loop.time() < end and not until():
             try:
-                await client.propose(b"x", timeout=20)
+                await client.propose(entry, timeout=20)
             except RaftifyError:
                 continue  # the leader can change during a proposal
             now = loop.time()
@@ -180,3 +183,46 @@ async def test_the_leader_takes_a_requested_snapshot_itself(cluster: SimulatedCl
     await follower.call(lambda _: parts.loop_executor.call(lambda raw: raw.request_snapshot(), 1))
     await cluster.until(lambda: follower.raft.metrics().snapshot > before.snapshot)
     assert follower.raft.metrics().term == before.term
+
+
+@with_slow_snapshots(snapshot_entries=20)
+@pytest.mark.parametrize(
+    ("bandwidth", "state_bytes", "entry_bytes"),
+    [(200_000, 4_000_000, 1), (20_000, 40_000, 8_000)],
+    ids=["long transfer", "many entries after the transfer"],
+)
+async def test_a_follower_catches_up_over_a_slow_link(
+    cluster: SimulatedCluster, bandwidth: int, state_bytes: int, entry_bytes: int
+) -> None:
+    """It needs longer than the time between two snapshots. Each new leader would begin again."""
+    leader = await cluster.leader()
+    slow, other = [node for node in cluster.running() if node is not leader]
+    await slow.stop()
+    for source in (leader, other):
+        cluster.network.set_link(source.name, slow.name, LinkConditions(bytes_per_second=bandwidth))
+    await leader.raft.propose(b"s" * (state_bytes // 2))  # a snapshot has each entry twice
+    writing = asyncio.create_task(longest_gap(cluster, 1000, entry=b"x" * entry_bytes))
+    await cluster.until(lambda: min(snapshots([leader, other])) > 20)
+    slow.start()
+    await cluster.until(
+        lambda: slow.raft.metrics().last_index >= other.raft.metrics().last_index, 150
+    )
+    # The leader transfers its leadership before its snapshots again.
+    term = other.raft.metrics().term
+    await cluster.until(lambda: other.raft.metrics().term > term)
+    writing.cancel()
+
+
+@with_slow_snapshots(snapshot_entries=20)
+@pytest.mark.parametrize("is_crashed", [True, False], ids=["crashed", "isolated"])
+async def test_the_leader_does_not_stay_for_an_absent_follower(
+    cluster: SimulatedCluster, is_crashed: bool
+) -> None:
+    leader = await cluster.leader()
+    absent, other = [node for node in cluster.running() if node is not leader]
+    if is_crashed:
+        absent.crash()
+    else:
+        cluster.network.isolate(absent.name)
+    assert await longest_gap(cluster, 40) < ELECTION_TIMEOUT
+    assert min(snapshots([leader, other])) > 40
