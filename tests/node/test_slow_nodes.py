@@ -82,7 +82,7 @@ async def test_back_to_back_snapshots_while_a_follower_restores(cluster: Simulat
     """Bugs 46 and 47: new snapshots arrive while an older one is read, whose file must not be
     deleted.
     """
-    Slow.seconds = {"restore": 3.0}
+    Slow.seconds = {"restore": 9.0}
     try:
         leader = await cluster.leader()
         late = next(node for node in cluster.running() if node is not leader)
@@ -90,6 +90,8 @@ async def test_back_to_back_snapshots_while_a_follower_restores(cluster: Simulat
             cluster.network.isolate(late.name)
             for i in range(20):
                 await leader.raft.propose(f"{cluster.now}-{i}".encode())
+            # The connection must break. Otherwise the entries arrive late, and no snapshot does.
+            await cluster.until(lambda: cluster.now > cluster.network.stalled_until)
             cluster.network.heal()
             await asyncio.sleep(1.0)
         await cluster.wait_applied()

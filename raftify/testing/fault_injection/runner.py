@@ -284,6 +284,8 @@ class _Run:
             await actor.after_faults()
         members = await _wait_for_recovery(context)
         self.report.recovery = cluster.now - context.faults_ended
+        # A call on a connection that a fault has stalled may end with OutcomeUnknown.
+        await asyncio.sleep(cluster.network.stalled_until - cluster.now)
         for actor in actors:
             await actor.check(members)
         for task in background:

@@ -107,6 +107,7 @@ class End:
         for end in (self, self.other):
             timeout = network.random.uniform(*_GIVE_UP_SECONDS)
             self._timeouts.append(network.loop.schedule(end.host.process, timeout, end.close))
+            network.stalled_until = max(network.stalled_until, network.loop.now + timeout)
 
     def _retransmit(self) -> None:
         """End the stall if the link works again.

@@ -189,7 +189,10 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     Raises:
         CheckFailed: the leader or the term changed, or the transfer succeeded.
     """
-    # The losses of earlier faults count for ten probes, and can cause a transfer.
+    # The losses of earlier faults count for ten probes, and can cause a transfer. A node records
+    # a loss only with the next answer to a probe, which needs a new connection and two rounds.
+    rounds = 4 * max(map(context.election_timeout, context.running()))
+    await asyncio.sleep(context.faults_ended + rounds - context.now)
     await context.cluster.until(lambda: not any(map(_has_bad_link, context.running())))
     leader = await context.cluster.leader()
     voters = [context.cluster.nodes[i] for i in leader.runtime.state.membership.conf_state.voters]
