@@ -20,7 +20,7 @@ turn if it is the only member, if its previous snapshot was short (at most half 
 timeout), or if no leader answers. It also does not wait if a caller or a follower needs the
 snapshot, and nothing shows that it will be long. The leader keeps its leadership if the pause is
 short, if no healthy voter can take over, or if a follower depends on it. Such a follower has
-requested a snapshot to replace its state, receives a snapshot, or is far behind.
+requested a snapshot to replace its state, receives a snapshot, or catches up after one.
 
 Invariants:
 
@@ -77,6 +77,8 @@ class SnapshotTurns:
         self._max_turn = config.snapshot_timeout
         self._keep_entries = config.snapshot_keep_entries
         self._election_timeout = config.election_timeout
+        #: The entries that each dependent follower lacked at the last snapshot of this leader.
+        self._lags: dict[int, int] = {}
         #: The last pause that a member has reported to this node as the leader, in seconds.
         self._reported_pause: float | None = None
         #: The member that has reported this pause, or 0. It is preferred as the next leader.
@@ -223,20 +225,22 @@ class SnapshotTurns:
         On a slow link, heartbeats wait behind the data, and the follower seems inactive. So the
         state of its progress counts instead, which becomes PROBE when the connection fails.
         """
-        kept_after = self._state.committed - self._keep_entries
+        before, self._lags = self._lags, {}
         for node_id, progress in self._raw.status().progress.items():
-            if node_id == self._state.node_id:
-                continue
+            lag = self._state.committed - progress.matched
             # The snapshot must cover the follower's whole log, to which a new leader adds an entry.
-            if progress.pending_request_snapshot and not self._activity.is_inactive(node_id):
-                return True
+            has_asked = progress.pending_request_snapshot and not self._activity.is_inactive(
+                node_id
+            )
             # A new leader would send its own snapshot from the first byte.
-            if progress.state is ProgressState.SNAPSHOT:
-                return True
-            # Only the leader keeps older entries for a follower. A new one would send a snapshot.
-            if progress.state is ProgressState.REPLICATE and progress.matched < kept_after:
-                return True
-        return False
+            is_receiving = progress.state is ProgressState.SNAPSHOT
+            # Only the leader keeps the entries after that snapshot. A follower that does not come
+            # closer would pause the writes forever.
+            is_closer = self._keep_entries < lag < before.get(node_id, 0)
+            is_catching_up = progress.state is ProgressState.REPLICATE and is_closer
+            if has_asked or is_receiving or is_catching_up:
+                self._lags[node_id] = lag
+        return bool(self._lags)
 
     async def _transfer_leadership(self) -> None:
         """Transfer the leadership to a healthy voter, preferably the last one with a snapshot.

@@ -188,7 +188,7 @@ async def test_the_leader_takes_a_requested_snapshot_itself(cluster: SimulatedCl
 @with_slow_snapshots(snapshot_entries=20)
 @pytest.mark.parametrize(
     ("bandwidth", "state_bytes", "entry_bytes"),
-    [(200_000, 4_000_000, 1), (20_000, 40_000, 8_000)],
+    [(200_000, 4_000_000, 1), (100_000, 2_000_000, 30_000)],
     ids=["long transfer", "many entries after the transfer"],
 )
 async def test_a_follower_catches_up_over_a_slow_link(
@@ -211,6 +211,18 @@ async def test_a_follower_catches_up_over_a_slow_link(
     term = other.raft.metrics().term
     await cluster.until(lambda: other.raft.metrics().term > term)
     writing.cancel()
+
+
+@with_slow_snapshots(snapshot_entries=20)
+async def test_the_leader_does_not_stay_for_a_follower_that_always_lags(
+    cluster: SimulatedCluster,
+) -> None:
+    leader = await cluster.leader()
+    slow, other = [node for node in cluster.running() if node is not leader]
+    for source in (leader, other):
+        cluster.network.set_link(source.name, slow.name, LinkConditions(bytes_per_second=3_000))
+    assert await longest_gap(cluster, 40, entry=b"x" * 2000) < PAUSE
+    assert min(snapshots([leader, other])) > 40
 
 
 @with_slow_snapshots(snapshot_entries=20)
