@@ -15,6 +15,8 @@ Invariants:
   spelling.
 - The writer and the leader add the missing fields. So a changed default does not change an entry
   whose writer or leader had that field.
+- In the log, a `Decimal` is a text. The leader converts a number, and a reader refuses one, because
+  a release with `float` in that place would read another value.
 - The writer and the leader limit the number of values, because their check blocks the event loop.
   A member that applies an entry has no limit: its release can add further fields.
 """
@@ -22,23 +24,15 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, is_dataclass
 from functools import cache, lru_cache
-from operator import attrgetter
 from types import UnionType
 from typing import Any, Final, get_args
 
 import msgspec
 
 from raftify.errors import ConfigError
-from raftify.wire.entry_schema import (
-    Schema,
-    SchemaCheck,
-    check_result_type,
-    has_records,
-    schema_of,
-    too_many_values,
-)
+from raftify.wire.entry_schema import Schema, SchemaCheck, is_comparable, schema_of, too_many_values
 from raftify.wire.entry_values import explain_change, explain_unwritable, meaning_of
 
 #: The limit for nested values. Python's own limit depends on the caller, so an entry could pass on
@@ -70,8 +64,18 @@ class _Format:
     decode: Callable[[bytes | msgspec.Raw], Any]
     #: The class, or a class in it, has a field with a constant default.
     has_defaults: bool
-    #: Returns the values of its fields. None if they can contain a record, whose `==` can be wrong.
-    plain_values: Callable[[Any], object] | None
+    #: It can contain a `float` or a `Decimal`, for which a program can pass an `int`.
+    has_fractions: bool
+    #: An entry that is equal to its copy needs no further comparison.
+    is_comparable: bool
+
+
+class _NumberForDecimal(ValueError):
+    """The data is valid, except that it has a number for a `Decimal`. `entry` is its value."""
+
+    def __init__(self, path: str, entry: object) -> None:
+        super().__init__(f"`{path}` is a Decimal, but was written as another type of number")
+        self.entry = entry
 
 
 @cache
@@ -80,14 +84,13 @@ def _format_of(kind: type) -> _Format:
         raise TypeError("it needs `@dataclass`, or the methods `encode` and `decode`")
     schema = schema_of(kind)
     described = (field for record in schema for field in record.fields.values())
-    names = [field.name for field in fields(kind)]
-    is_plain = names and not any(map(has_records, (f.shape for f in schema[0].fields.values())))
     return _Format(
         kind=kind,
         prefix=b"{%b:" % _encode(kind.__name__),
         decode=msgspec.json.Decoder(kind).decode,
         has_defaults=any(field.default is not msgspec.UNSET for field in described),
-        plain_values=attrgetter(*names) if is_plain else None,
+        has_fractions=any(name in _encode(schema) for name in (b'"float"', b'"decimal"')),
+        is_comparable=is_comparable(kind, kind.__name__),
     )
 
 
@@ -107,8 +110,10 @@ def encode_entry(entry: object) -> bytes:
         except msgspec.ValidationError as error:
             cause = explain_unwritable(entry, name) or _explain_refusal(kind, values, [], error)
             raise ValueError(cause) from error
-        if form.plain_values is None or form.plain_values(entry) != form.plain_values(copy):
+        if not form.is_comparable or entry != copy:
             _check_copy(entry, copy, name)
+        if form.has_fractions:
+            values = _encode(copy)  # it has the declared types, such as a Decimal for `0`
         if form.has_defaults:
             return _with_all_fields(kind, msgspec.Raw(values), [])
         return form.prefix + values + b"}"
@@ -140,14 +145,14 @@ def json_result_codec(hint: Any) -> tuple[Callable[[Any], bytes], Callable[[byte
         TypeError, NameError: JSON cannot hold this type.
     """
     decode = msgspec.json.Decoder(hint).decode
-    can_have_records = check_result_type(hint)
+    trusts_equality = is_comparable(hint, "result")
 
     def encode(value: object) -> bytes:
         try:
             copy = decode(data := _encode(value))
         except (TypeError, ValueError) as error:
             raise ValueError(explain_unwritable(value, "result") or error) from error
-        if can_have_records or copy != value:
+        if not trusts_equality or copy != value:
             _check_copy(value, copy, "result")
         return data
 
@@ -174,7 +179,7 @@ class EntryDecoder:
                 raise ValueError(cause) from error
             # Usually this release has written the data, and the comparison needs no Python code.
             if (again := _encode(entry)) != (given := bytes(values)):
-                _check_same_values(type(entry), given, again, _decode_names(defaults))
+                _check_same_values(entry, given, again, _decode_names(defaults))
         except (msgspec.DecodeError, RecursionError) as error:
             raise ValueError(f"the data is no valid entry: {error}") from error
         return entry
@@ -183,7 +188,10 @@ class EntryDecoder:
         """Like `decode`, for data that no leader has checked."""
         if len(data) > _SHALLOW_BYTES:
             _check_size(data)
-        return self.decode(data)
+        try:
+            return self.decode(data)
+        except _NumberForDecimal as error:
+            return error.entry
 
     def find(self, name: str) -> _Format:
         """Return the format of the class `name`. Raises ValueError unless there is exactly one."""
@@ -235,6 +243,8 @@ class EntryAdmission:
         try:
             data = self._complete(data)
             kind: type = type(self._decoder.decode(data))
+        except _NumberForDecimal as error:
+            data, kind = encode_entry(error.entry), type(error.entry)
         except ValueError as error:
             advice = ". If it is new, complete the rollout" if others else ""
             raise ValueError(f"the leader cannot read it: {error}{advice}") from None
@@ -266,7 +276,10 @@ def _check_for_member(schema: Schema | None, kind: type, data: bytes) -> None:
         raise ValueError(f"it has no class {kind.__name__}")
     if schema != schema_of(kind):
         name, values, defaults = _split(data)
-        SchemaCheck(schema, _decode_names(defaults), checks_scalars=True).run(name, values)
+        check = SchemaCheck(schema, _decode_names(defaults), checks_scalars=True)
+        check.run(name, values)
+        if check.number_for_decimal:
+            raise _NumberForDecimal(check.number_for_decimal, None)
 
 
 def _split(data: bytes) -> tuple[str, msgspec.Raw, msgspec.Raw]:
@@ -298,10 +311,13 @@ def _with_all_fields(kind: type, values: msgspec.Raw, ignorable: list[str]) -> b
     return _encode(parts)
 
 
-def _check_same_values(kind: type, given: bytes, written: bytes, ignorable: list[str]) -> None:
-    """Raise ValueError if the JSON that `kind` has written has other values than the given one."""
+def _check_same_values(entry: object, given: bytes, written: bytes, ignorable: list[str]) -> None:
+    """Raise ValueError if `written`, the JSON of `entry`, has other values than the given one."""
+    kind: type = type(entry)
     before, after = (SchemaCheck(schema_of(kind), ignorable) for _ in range(2))
     if before.run(kind.__name__, given) == after.run(kind.__name__, written):
+        if before.number_for_decimal:
+            raise _NumberForDecimal(before.number_for_decimal, entry)
         return
     # The order of a column can differ, because a set has none.
     kept = {(path, value) for path, _, column in after.columns for value in column}

@@ -36,7 +36,7 @@ import msgspec
 from msgspec import UNSET, Struct, field
 from msgspec import inspect as types
 
-from raftify.wire.entry_values import meaning_of
+from raftify.wire.entry_values import has_exact_equality, meaning_of
 
 #: The types without parts. Each has a name in a schema, and msgspec's description.
 _SCALARS: Final = (
@@ -118,17 +118,15 @@ def schema_of(kind: type) -> Schema:
     return builder.schema
 
 
-def check_result_type(hint: object) -> bool:
-    """Raise like `schema_of` if JSON cannot hold a result. Return True if it can have a record."""
+def is_comparable(hint: object, name: str) -> bool:
+    """Return True if equal values of the type `hint` have the same meaning.
+
+    Raises:
+        TypeError, NameError: JSON cannot hold this type. The message calls it `name`.
+    """
     builder = _Builder(is_stored=False)
-    builder.shape_of(types.type_info(hint), "result")
-    return bool(builder.schema)
-
-
-def has_records(shape: Shape) -> bool:
-    """Return True if a value of `shape` can be a record, or contain one."""
-    parts = [shape.items, *(shape.positions or ()), *(shape.mapping or ())]
-    return bool(shape.records) or any(map(has_records, filter(None, parts)))
+    builder.shape_of(types.type_info(hint), name)
+    return all(has_exact_equality(get_origin(kind) or kind) for kind in builder.positions)
 
 
 class _Builder:
@@ -141,7 +139,8 @@ class _Builder:
     def __init__(self, *, is_stored: bool) -> None:
         self.schema: Schema = []
         self._is_stored = is_stored
-        self._positions: dict[type, int] = {}
+        #: The position of each class in the schema.
+        self.positions: dict[type, int] = {}
 
     def shape_of(self, kind: types.Type, path: str) -> Shape:
         shape = Shape()
@@ -171,6 +170,8 @@ class _Builder:
                 shape.positions = [self.shape_of(each.type, path) for each in kind.fields]
             case types.StructType(array_like=True) if self._is_stored:
                 raise TypeError(f"{kind.cls.__name__} has `array_like`, which ignores extra values")
+            case types.StructType(forbid_unknown_fields=True) if self._is_stored:
+                raise TypeError(f"`{path}` could get no new field: remove `forbid_unknown_fields`")
             case types.DataclassType() | types.TypedDictType() | types.StructType():
                 shape.records.append(self._position_of(kind, path))
             case _ if type(kind) in _SCALAR_NAMES:
@@ -192,9 +193,9 @@ class _Builder:
         self, kind: types.DataclassType | types.TypedDictType | types.StructType, path: str
     ) -> int:
         """Return the position of a class in the schema. Add the class if it is new."""
-        if kind.cls not in self._positions:
+        if kind.cls not in self.positions:
             record = Record()
-            self._positions[kind.cls] = len(self.schema)
+            self.positions[kind.cls] = len(self.schema)
             self.schema.append(record)
             for each in kind.fields:
                 inner = f"{path}.{each.name}"
@@ -204,7 +205,7 @@ class _Builder:
             if isinstance(kind, types.StructType) and kind.tag_field and kind.tag is not None:
                 record.tag = kind.tag_field, kind.tag
                 record.fields[kind.tag_field] = Field(_ANY)
-        return self._positions[kind.cls]
+        return self.positions[kind.cls]
 
 
 def _check_custom_type(kind: types.Type, path: str) -> None:
@@ -227,12 +228,13 @@ def _field_of(owner: type, described: types.Field, shape: Shape, path: str) -> F
         return Field(shape)  # each member could get another value, such as the time
     if default is msgspec.NODEFAULT or default is UNSET:
         return Field(shape, is_optional=not described.required)
-    hint = get_type_hints(get_origin(owner) or owner)[described.name]
-    # Python does not check a default, so it can be invalid: `name: str = None`.
+    hint = get_type_hints(get_origin(owner) or owner).get(described.name, Any)
+    # Python does not check a default, so it can be invalid: `name: str = None`. A release that adds
+    # such a field could not read the old entries.
     with suppress(TypeError, msgspec.ValidationError):
-        data = _encode_sorted(default)
-        if meaning_of(msgspec.json.decode(data, type=hint)) == meaning_of(default):
-            return Field(shape, _decode(data))
+        copy = msgspec.json.decode(_encode(default), type=hint)
+        if meaning_of(copy) == meaning_of(default):
+            return Field(shape, _decode(_encode_sorted(copy)))
     raise TypeError(
         f"the default of `{path}` is {default!r:.60}, which its type or JSON cannot hold: correct "
         "the type hint, or allow None and use that as the default"
@@ -285,6 +287,8 @@ class SchemaCheck:
         #: The decoded JSON. `has_added` says that it has got a missing field, with its default.
         self.values: object = None
         self.has_added = False
+        #: The path of a field that reads a number of JSON as a `Decimal`, or "".
+        self.number_for_decimal = ""
         #: The path of each field, its description, and its meanings. Inner fields come first.
         self.columns: list[tuple[str, Field, list[Hashable]]] = []
 
@@ -313,7 +317,10 @@ class SchemaCheck:
             is_exact = not self._checks_scalars and _ONE_SPELLING.issuperset(shape.scalars)
             if is_exact and msgspec.Raw not in kinds:
                 return values
-            return _read_scalars(shape, values, path)
+            usual = _read_scalars(shape, values, path)
+            if "decimal" in shape.scalars and _count_texts(usual) > _count_texts(values):
+                self.number_for_decimal = path
+            return usual
         if len(kinds) > 1:
             return _in_groups(values, map(type, values), lambda _, x: self._read(shape, x, path))
         if list in kinds:
@@ -340,7 +347,8 @@ class SchemaCheck:
         self, mapping: tuple[Shape, Shape], dicts: list[dict[str, Any]], path: str
     ) -> list[Hashable]:
         keys: list[Any] = [*chain.from_iterable(dicts)]
-        if not (mapping[0].is_any or mapping[0].scalars == ["str"]):
+        exact = [["str"]] if self._checks_scalars else [["str"], ["int"]]
+        if not (mapping[0].is_any or mapping[0].scalars in exact):
             keys = _read_scalars(mapping[0], keys, path, as_keys=True)
         values = self._read(mapping[1], [*chain.from_iterable(map(dict.values, dicts))], path)
         pairs = zip(keys, values, strict=True)
@@ -402,6 +410,10 @@ def too_many_values(limit: float) -> ValueError:
 
 def _refusal(path: str, value: object) -> ValueError:
     return ValueError(f"the type of `{path}` does not allow {_encode(value).decode():.60}")
+
+
+def _count_texts(values: list[Any]) -> int:
+    return [*map(type, values)].count(str)
 
 
 def _copy_of(default: object) -> object:

@@ -4,15 +4,16 @@ Python does not enforce type hints, and JSON has few types. So bytes under the h
 silently arrive as a text, and `float("inf")` as None. The writer of an entry, a query or a result
 therefore decodes its own JSON, and compares this *copy* with the value.
 
-`==` cannot decide that. A class can ignore fields in it, or have none. And a time in the hour that
-a zone repeats each autumn is equal to no time of another zone. So `meaning_of` converts both sides
-to plain values. For example, 02:30 in Berlin and its copy, 02:30+01:00, both become the text of
-the latter.
+`==` does not always decide that. A class can ignore fields in it, or have none. And a time in the
+hour that a zone repeats each autumn is equal to no time of another zone. So `meaning_of` converts
+both sides to plain values. For example, 02:30 in Berlin and its copy, 02:30+01:00, both become the
+text of the latter.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable
+from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache
@@ -21,7 +22,6 @@ from typing import Any, Final
 from uuid import UUID
 
 import msgspec
-from msgspec import inspect as types
 
 from raftify.errors.arguments import short_repr
 
@@ -60,10 +60,21 @@ def _meanings_of(values: Any) -> tuple[Hashable, ...]:
 @cache
 def _field_names(kind: type) -> tuple[str, ...] | None:
     """Return the fields of a dataclass or of a similar class. Return None for another class."""
-    described = types.type_info(kind)
-    if isinstance(described, types.DataclassType | types.StructType):
-        return tuple(field.name for field in described.fields)
-    return None
+    if is_dataclass(kind):
+        return tuple(field.name for field in fields(kind))
+    if hasattr(kind, "__attrs_attrs__"):
+        return tuple(field.name for field in kind.__attrs_attrs__)
+    return getattr(kind, "__struct_fields__", None)
+
+
+def has_exact_equality(kind: Any) -> bool:
+    """Return True if `==` compares each field of a record. It is much faster than `meaning_of`."""
+    if not is_dataclass(kind):
+        return kind.__eq__ in (dict.__eq__, msgspec.Struct.__eq__)
+    # `dataclass` creates its methods from a text, so they have no file.
+    code = getattr(vars(kind).get("__eq__"), "__code__", None)
+    is_generated = code is not None and code.co_filename == "<string>"
+    return is_generated and all(field.compare for field in fields(kind))
 
 
 def explain_change(value: object, copy: object, path: str) -> str:

@@ -14,7 +14,7 @@ import pytest
 
 from raftify import AbstractLogEntry, ConfigError, Role
 from raftify.monitoring import ProblemKind
-from raftify.wire.entry_json import EntryAdmission
+from raftify.wire.entry_json import EntryAdmission, decoder_of
 
 
 @dataclass
@@ -166,7 +166,22 @@ def test_each_spelling_of_a_value_is_admitted(kind: type, text: bytes, value: ob
 
 def test_an_int_can_stand_for_a_decimal() -> None:
     kind = release(("amount", Decimal))
-    assert kind.decode(EntryAdmission(kind).admit(kind("a", 0).encode(), {})).amount == 0
+    assert kind.decode(kind("a", 0).encode()).amount == 0
+
+
+def test_no_release_reads_a_decimal_where_another_one_reads_a_float() -> None:
+    exact, inexact = (release(("amount", kind)) for kind in (Decimal, Decimal | float))
+    data = b'{"Set":{"key":"a","amount":19.99}}'
+    assert inexact.decode(EntryAdmission(exact).admit(data, {})).amount == Decimal("19.99")
+    with pytest.raises(ValueError, match=r"node 2 .* `Set\.amount` is a Decimal"):
+        EntryAdmission(inexact).admit(data, {"node 2": EntryAdmission(exact).schemas})
+    with pytest.raises(ValueError, match=r"`Set\.amount` is a Decimal"):
+        exact.decode(data)
+    assert decoder_of(exact).decode_query(data).amount == Decimal("19.99")
+
+
+def test_a_new_decimal_field_can_have_an_int_as_its_default() -> None:
+    assert release(("amount", Decimal, 0)).decode(release()("a").encode()).amount == 0
 
 
 def test_a_refusal_mentions_a_rollout_only_if_the_releases_differ() -> None:

@@ -167,6 +167,12 @@ def test_a_type_that_releases_could_silently_read_differently_is_refused(kind: t
         EntryAdmission(release(("part", kind)))
 
 
+def test_a_class_that_could_get_no_new_field_is_refused() -> None:
+    kind = defstruct("Part", ["x"], forbid_unknown_fields=True)
+    with pytest.raises(ConfigError, match=r"`Set\.part` could get no new field"):
+        EntryAdmission(release(("part", kind)))
+
+
 def test_a_class_from_after_the_start_is_refused() -> None:
     """The other members have not received its schema, and this node has none of theirs for it."""
 
