@@ -140,6 +140,25 @@ async def test_the_timeout_is_sent(one: Running, remote: RemoteNode) -> None:
     assert 50 < one.node.timeouts[0] <= 60.01
 
 
+async def test_proposals_that_a_stopping_node_has_not_read_had_no_effect(
+    one: Running, remote: RemoteNode
+) -> None:
+    """One batch has all proposals. The node reads only those that fit into its window."""
+    window = propose_server.ProposeSession.FIRST_WINDOW
+    held, changed = hold(one)
+    futures = [remote.propose(b"x", timeout=60) for _ in range(window + 10)]
+    await wait_for_held(held, changed, window)
+    held[0][1].set_result(b"done")  # this makes room, but the node is stopping
+    servicer = one.transport._listeners[0].servicer
+    assert servicer is not None
+    await servicer.close(grace=5)
+    outcomes = await asyncio.gather(*futures, return_exceptions=True)
+    assert len(held) == window
+    assert outcomes[0] == b"done"
+    assert {type(o) for o in outcomes[1:window]} == {OutcomeUnknown}
+    assert {type(o) for o in outcomes[window:]} == {PeerUnreachable}
+
+
 class TestConnectionLoss:
     async def test_no_node_is_running(self) -> None:
         remote = connect(f"127.0.0.1:{free_port()}", Config())
@@ -176,24 +195,6 @@ class TestConnectionLoss:
         outcomes = await asyncio.gather(*futures, return_exceptions=True)
         assert outcomes[:50] == [b"done"] * 50
         assert {type(o) for o in outcomes[50:]} == {OutcomeUnknown}
-
-    async def test_proposals_that_a_stopping_node_has_not_read_had_no_effect(
-        self, one: Running, remote: RemoteNode
-    ) -> None:
-        """One batch has all proposals. The node reads only those that fit into its window."""
-        window = propose_server.ProposeSession.FIRST_WINDOW
-        held, changed = hold(one)
-        futures = [remote.propose(b"x", timeout=60) for _ in range(window + 10)]
-        await wait_for_held(held, changed, window)
-        held[0][1].set_result(b"done")  # this makes room, but the node is stopping
-        servicer = one.transport._listeners[0].servicer
-        assert servicer is not None
-        await servicer.close(grace=5)
-        outcomes = await asyncio.gather(*futures, return_exceptions=True)
-        assert len(held) == window
-        assert outcomes[0] == b"done"
-        assert {type(o) for o in outcomes[1:window]} == {OutcomeUnknown}
-        assert {type(o) for o in outcomes[window:]} == {PeerUnreachable}
 
     async def test_the_node_restarts(
         self, machines: Machines, one: Running, remote: RemoteNode
