@@ -25,6 +25,8 @@ CompoundFault = Callable[[RunContext, Random], Awaitable[None]]
 
 #: Timeout of one request.
 _TIMEOUT = 3.0
+#: A cut of this length breaks the connections. After a shorter one, the entries can arrive late.
+_BREAKING_SECONDS = (2.0, 3.0)
 #: Timeout of an election after all other faults have ended.
 _ELECTION_TIMEOUT = 120.0
 
@@ -148,7 +150,7 @@ async def interrupted_snapshot(context: RunContext, random: Random) -> None:
     if stall_disk:
         node.stall()
         await propose_many(context, random, leader, 0.05)
-    partition = asyncio.create_task(block(context, links, random.uniform(0.5, 3)))
+    partition = asyncio.create_task(block(context, links, random.uniform(*_BREAKING_SECONDS)))
     try:
         await compact_log(context, random, leader)
     finally:
@@ -237,7 +239,7 @@ async def duplicate_snapshot(context: RunContext, random: Random) -> None:
     leader, node = pick_follower(context, random)
     network = context.cluster.network
     links = [(leader.name, node.name), (node.name, leader.name)]
-    partition = asyncio.create_task(block(context, links, random.uniform(0.3, 1)))
+    partition = asyncio.create_task(block(context, links, random.uniform(*_BREAKING_SECONDS)))
     try:
         await compact_log(context, random, leader)
     finally:
