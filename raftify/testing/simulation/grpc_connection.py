@@ -85,7 +85,8 @@ class End:
             what: describes the packet in the trace.
             is_reliable: `LinkConditions.loss` does not apply to the packet.
         """
-        network, source, target = self.network, self.host.name, self.other.host.name
+        network = self.network
+        source, target = self.host.name, self.other.host.name
         # A closed loop runs the `finally` blocks of open calls, in no particular order.
         if not self.is_open or network.loop.is_closed():
             return
@@ -146,7 +147,8 @@ class End:
     def _deliver_oldest(self) -> None:
         # A link that reorders can end a later delay first. The connection keeps its order anyway.
         number, _, arrive = self._in_transit.popleft()
-        network, source, target = self.network, self.host.name, self.other.host.name
+        network = self.network
+        source, target = self.host.name, self.other.host.name
         if self.other.is_open:
             network.trace.add(Delivered(network.loop.now, source, target, number))
             arrive()
