@@ -12,11 +12,14 @@ text of the latter.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Hashable
 from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache
+from itertools import chain
+from operator import attrgetter
 from types import NoneType
 from typing import Any, Final
 from uuid import UUID
@@ -34,7 +37,8 @@ def meaning_of(value: Any) -> Hashable:
     """Return an object that is equal for values with the same meaning.
 
     A record means its class and its fields. A time means its clock and its offset, but not its
-    zone. A tuple means the same as a list, and `5` the same as `5.0` and `Decimal(5)`.
+    zone. A tuple means the same as a list, and `5` the same as `5.0` and `Decimal(5)`. The order
+    of a dict counts, because msgspec ignores the effect of `OrderedDict.move_to_end`.
     """
     kind: type = type(value)
     if kind in _PLAIN:
@@ -46,7 +50,7 @@ def meaning_of(value: Any) -> Hashable:
     if isinstance(value, list | tuple):
         return list, _meanings_of(value)
     if isinstance(value, dict):
-        return dict, frozenset(zip(_meanings_of(value), _meanings_of(value.values()), strict=True))
+        return dict, _meanings_of(value), _meanings_of(value.values())
     if isinstance(value, set | frozenset):
         return set, frozenset(_meanings_of(value))
     return bytes(value) if kind in (bytearray, memoryview, msgspec.Raw) else value
@@ -77,10 +81,27 @@ def has_exact_equality(kind: Any) -> bool:
     return is_generated and all(field.compare for field in fields(kind))
 
 
+def holds_ordered_dict(values: list[Any]) -> bool:
+    """Return True if one of `values` is an `OrderedDict`, or contains one."""
+    inner: list[Any] = []
+    kinds: set[Any] = {*map(type, values)}
+    for kind in kinds - _PLAIN:
+        same = [value for value in values if type(value) is kind]
+        for name in _field_names(kind) or ():
+            inner += map(attrgetter(name), same)
+        if issubclass(kind, OrderedDict):
+            return True
+        if issubclass(kind, dict | list | tuple):
+            inner += chain.from_iterable(map(dict.values, same) if issubclass(kind, dict) else same)
+    return bool(inner) and holds_ordered_dict(inner)
+
+
 def explain_change(value: object, copy: object, path: str) -> str:
     """Describe the innermost part of `value` that has another meaning in `copy`."""
     parts, copies = _parts_of(value), _parts_of(copy)
     if parts.keys() == copies.keys():
+        if isinstance(value, dict) and [*parts] != [*copies]:
+            return f"the keys of `{path}` would arrive in another order: convert it with `dict()`"
         for step, part in parts.items():
             if meaning_of(part) != meaning_of(copies[step]):
                 return explain_change(part, copies[step], path + step)
