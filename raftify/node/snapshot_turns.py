@@ -79,6 +79,8 @@ class SnapshotTurns:
         self._election_timeout = config.election_timeout
         #: The entries that each dependent follower lacked at the last snapshot of this leader.
         self._lags: dict[int, int] = {}
+        #: The time of the event loop at which these lags were measured.
+        self._lags_time = 0.0
         #: The last pause that a member has reported to this node as the leader, in seconds.
         self._reported_pause: float | None = None
         #: The member that has reported this pause, or 0. It is preferred as the next leader.
@@ -226,6 +228,7 @@ class SnapshotTurns:
         state of its progress counts instead, which becomes PROBE when the connection fails.
         """
         before, self._lags = self._lags, {}
+        since, self._lags_time = self._lags_time, asyncio.get_running_loop().time()
         for node_id, progress in self._raw.status().progress.items():
             lag = self._state.committed - progress.matched
             # The snapshot must cover the follower's whole log, to which a new leader adds an entry.
@@ -236,7 +239,8 @@ class SnapshotTurns:
             is_receiving = progress.state is ProgressState.SNAPSHOT
             # Only the leader keeps the entries after that snapshot. A follower that does not come
             # closer would pause the writes forever.
-            is_closer = self._keep_entries < lag < before.get(node_id, 0)
+            has_received = self._activity.snapshot_ends.get(node_id, since) > since
+            is_closer = lag > self._keep_entries and (has_received or lag < before.get(node_id, 0))
             is_catching_up = progress.state is ProgressState.REPLICATE and is_closer
             if has_asked or is_receiving or is_catching_up:
                 self._lags[node_id] = lag

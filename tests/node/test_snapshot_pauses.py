@@ -188,8 +188,8 @@ async def test_the_leader_takes_a_requested_snapshot_itself(cluster: SimulatedCl
 @with_slow_snapshots(snapshot_entries=20)
 @pytest.mark.parametrize(
     ("bandwidth", "state_bytes", "entry_bytes"),
-    [(200_000, 4_000_000, 1), (100_000, 2_000_000, 30_000)],
-    ids=["long transfer", "many entries after the transfer"],
+    [(200_000, 4_000_000, 1), (100_000, 2_000_000, 30_000), (20_000, 40_000, 8_000)],
+    ids=["long transfer", "many entries after the transfer", "writes near the capacity"],
 )
 async def test_a_follower_catches_up_over_a_slow_link(
     cluster: SimulatedCluster, bandwidth: int, state_bytes: int, entry_bytes: int
