@@ -12,7 +12,6 @@ text of the latter.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Hashable
 from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta
@@ -38,7 +37,7 @@ def meaning_of(value: Any) -> Hashable:
 
     A record means its class and its fields. A time means its clock and its offset, but not its
     zone. A tuple means the same as a list, and `5` the same as `5.0` and `Decimal(5)`. The order
-    of a dict counts, because msgspec ignores the effect of `OrderedDict.move_to_end`.
+    of a dict counts, because msgspec ignores that of a subclass, such as `OrderedDict`.
     """
     kind: type = type(value)
     if kind in _PLAIN:
@@ -81,19 +80,19 @@ def has_exact_equality(kind: Any) -> bool:
     return is_generated and all(field.compare for field in fields(kind))
 
 
-def holds_ordered_dict(values: list[Any]) -> bool:
-    """Return True if one of `values` is an `OrderedDict`, or contains one."""
+def holds_dict_subclass(values: list[Any]) -> bool:
+    """Return True if one of `values` has a subclass of dict, which can have its own order."""
     inner: list[Any] = []
     kinds: set[Any] = {*map(type, values)}
     for kind in kinds - _PLAIN:
         same = [value for value in values if type(value) is kind]
         for name in _field_names(kind) or ():
             inner += map(attrgetter(name), same)
-        if issubclass(kind, OrderedDict):
+        if issubclass(kind, dict) and kind is not dict:
             return True
         if issubclass(kind, dict | list | tuple):
-            inner += chain.from_iterable(map(dict.values, same) if issubclass(kind, dict) else same)
-    return bool(inner) and holds_ordered_dict(inner)
+            inner += chain.from_iterable(map(dict.values, same) if kind is dict else same)
+    return bool(inner) and holds_dict_subclass(inner)
 
 
 def explain_change(value: object, copy: object, path: str) -> str:
@@ -106,17 +105,18 @@ def explain_change(value: object, copy: object, path: str) -> str:
             if meaning_of(part) != meaning_of(copies[step]):
                 return explain_change(part, copies[step], path + step)
     return (
-        f"`{path}` is {short_repr(value)}, but would arrive as {short_repr(copy)}: give it the "
-        "type hint of this value, and do not change it in `__post_init__`"
+        f"`{path}` is {short_repr(value)}, but would arrive as {short_repr(copy)}: pass a "
+        "value of the declared type or correct the hint, and do not change it in `__post_init__`"
     )
 
 
 def explain_unwritable(value: object, path: str) -> str:
     """Describe the innermost part of `value` that JSON cannot hold. Return "" if there is none."""
     try:
-        if b"null" not in msgspec.json.encode(value):
+        data = msgspec.json.encode(value)
+        if b"null" not in data and b"NaN" not in data:
             return ""
-        is_unwritable = isinstance(value, float)  # NaN or infinite
+        is_unwritable = isinstance(value, float | Decimal)  # NaN, or an infinite float
     except (TypeError, ValueError):
         is_unwritable = True
     for step, part in _parts_of(value).items():
@@ -128,7 +128,7 @@ def explain_unwritable(value: object, path: str) -> str:
 def _parts_of(value: Any) -> dict[str, object]:
     """Return the values in a record or a collection, by their step in a path."""
     if isinstance(value, dict):
-        return {f"[{short_repr(key)}]": part for key, part in value.items()}
+        return {f"[{short_repr(key)}]": value[key] for key in value}
     if isinstance(value, list | tuple):
         return {f"[{position}]": part for position, part in enumerate(value)}
     if isinstance(value, set | frozenset):
