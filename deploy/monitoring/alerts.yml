@@ -114,7 +114,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The states of the members differ
-          description: Search the logs for "the state machines differ".
+          description: Run raftify-cli status, which names the member and the repair.
       # A node forgets its last backup at a restart, so Prometheus keeps the time, in `for`.
       - alert: RaftifyNoBackup
         expr: time() - max by (job, cluster_id) (max_over_time(raftify_last_backup_timestamp_seconds[2h])) > 3600

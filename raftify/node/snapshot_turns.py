@@ -19,15 +19,15 @@ A snapshot of unknown duration, such as the first one, counts as long. A member 
 turn if it is the only member, if its previous snapshot was short (at most half an election
 timeout), or if no leader answers. It also does not wait if a caller or a follower needs the
 snapshot, and nothing shows that it will be long. The leader keeps its leadership if the pause is
-short, if no healthy voter can take over, or if a follower depends on it. Such a follower has
-requested a snapshot to replace its state, receives a snapshot, or catches up after one.
+short, if no healthy voter can take over, or if a follower depends on it. Such a follower
+copies its state, receives a snapshot, or catches up after one.
 
 Invariants:
 
 - A leader grants one turn at a time, in the order in which the members began to ask.
 - A turn ends after 30 s without a renewal, and at the latest after `Config.snapshot_timeout`. So a
   crashed or hanging member only delays the other members. Its snapshot is not cancelled here.
-  A turn also ends when its member requests the leader's snapshot, or joins with a new disk.
+  A turn also ends when its member copies the leader's state, or joins with a new disk.
 - Turns are not stored in the log. A new leader grants none in its first second, so that the member
   whose snapshot is running can ask first. Turns that overlap cost time, but never correctness.
 """
@@ -35,8 +35,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
 
 from raftify.core.progress import ProgressState
@@ -81,6 +81,8 @@ class SnapshotTurns:
         self._lags: dict[int, int] = {}
         #: The time of the event loop at which these lags were measured.
         self._lags_time = 0.0
+        #: The members that wait for a copy of this leader's state.
+        self._copiers: list[int] = []
         #: The last pause that a member has reported to this node as the leader, in seconds.
         self._reported_pause: float | None = None
         #: The member that has reported this pause, or 0. It is preferred as the next leader.
@@ -117,6 +119,15 @@ class SnapshotTurns:
             return False
         return self._request(node_id)
 
+    @contextmanager
+    def waited_for_by(self, node_id: int) -> Iterator[None]:
+        """Record that a member waits for a snapshot of this leader during the block."""
+        self._copiers.append(node_id)
+        try:
+            yield
+        finally:
+            self._copiers.remove(node_id)
+
     def _request(self, node_id: int) -> bool:
         """Grant or renew the turn of `node_id` and return True, or queue that member.
 
@@ -149,10 +160,9 @@ class SnapshotTurns:
     def _holder_needs_snapshot(self) -> bool:
         """Return True if the holder's machine waits for this node's snapshot, which needs the turn.
 
-        Either its state is wrong, or it has lost its disk and has joined under a later id.
+        Either it copies the state, or it has lost its disk and has joined under a later id.
         """
-        progress = self._raw.progress(self._holder)
-        if progress is not None and progress.pending_request_snapshot:
+        if self._holder in self._copiers:
             return True
         other_ids = self._state.membership.other_ids_of(self._holder)
         return any(other_id > self._holder for other_id in other_ids)
@@ -199,7 +209,7 @@ class SnapshotTurns:
         state = self._state
         loop = asyncio.get_running_loop()
         others_first_until = loop.time() + (0 if is_urgent else self._election_timeout)
-        # Transfer only once. A member with a wrong state transfers the leadership back, and this
+        # Transfer only once. A paused member transfers the leadership back, and this
         # node would then never take its snapshot.
         may_transfer = True
         while True:
@@ -231,10 +241,6 @@ class SnapshotTurns:
         since, self._lags_time = self._lags_time, asyncio.get_running_loop().time()
         for node_id, progress in self._raw.status().progress.items():
             lag = self._state.committed - progress.matched
-            # The snapshot must cover the follower's whole log, to which a new leader adds an entry.
-            has_asked = progress.pending_request_snapshot and not self._activity.is_inactive(
-                node_id
-            )
             # A new leader would send its own snapshot from the first byte.
             is_receiving = progress.state is ProgressState.SNAPSHOT
             # Only the leader keeps the entries after that snapshot. A follower that does not come
@@ -242,7 +248,7 @@ class SnapshotTurns:
             has_received = self._activity.snapshot_ends.get(node_id, since) > since
             is_closer = lag > self._keep_entries and (has_received or lag < before.get(node_id, 0))
             is_catching_up = progress.state is ProgressState.REPLICATE and is_closer
-            if has_asked or is_receiving or is_catching_up:
+            if node_id in self._copiers or is_receiving or is_catching_up:
                 self._lags[node_id] = lag
         return bool(self._lags)
 

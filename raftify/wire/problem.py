@@ -36,7 +36,9 @@ class ProblemKind(StrEnum):
     STATE_MACHINE = "state machine"
     #: The method or callback `Problem.name` has recently failed or was slow. The node still works.
     METHOD = "method"
-    #: The leader knows members with other entry classes than its own.
+    #: The state differs from the leader's or, with the name "start", from that before the start.
+    DIGEST = "digest"
+    #: A member has another release than the cluster, and the switch waits for other members.
     MIXED_RELEASES = "mixed releases"
     DISK = "disk"
     STORAGE_QUOTA = "storage quota"

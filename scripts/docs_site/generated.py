@@ -34,7 +34,7 @@ _RARE_SETTINGS = {
     "request_timeout", "disk_stall_timeout", "storage_reserve_bytes", "entry_cache_bytes",
     "compacted_log_size_threshold", "snapshot_keep_bytes", "max_snapshot_bytes", "learner_max_lag",
     "max_pending_requests", "max_send_queue_bytes", "max_message_bytes", "max_connections",
-    "max_client_calls", "accept_state_difference_until",
+    "max_client_calls",
 }  # fmt: skip
 
 

@@ -121,7 +121,11 @@ NODE_ADMIN: Final[Table] = {
     "purge_log": {"index": "index", "timeout": "timeout"},
     "inspect": {"decoder": "decoder"},
 }
-CLIENT_ADMIN: Final[Table] = {**_ADMIN, "inspect": _TIMED}
+CLIENT_ADMIN: Final[Table] = {
+    **_ADMIN,
+    "inspect": _TIMED,
+    "keep_state": {"node_id": "node_id", "timeout": "timeout"},
+}
 WAIT: Final[Table] = {
     "until": {"condition": "callback", "what": "text"},
     "applied_index_at_least": {"index": "index"},

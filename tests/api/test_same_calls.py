@@ -49,5 +49,5 @@ def test_the_other_calls_of_the_client_are_no_renamed_calls_of_a_node() -> None:
 
 def test_the_admin_of_a_client_lacks_only_the_calls_that_control_the_local_node() -> None:
     node, client = public_calls(NodeAdmin).keys(), public_calls(ClientAdmin).keys()
-    assert node == client | {"campaign", "step_down", "purge_log"}
+    assert node | {"keep_state"} == client | {"campaign", "step_down", "purge_log"}
     assert not node & {*dir(Raft), *dir(RaftServiceClient)}

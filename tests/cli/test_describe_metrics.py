@@ -17,6 +17,7 @@ from raftify.wire.report import Metrics
 from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
+from tests.support.releases.ledger import Ledger
 from tests.support.reports import progress, report
 
 MACHINE = "tests.support.machines:Tally"
@@ -91,22 +92,40 @@ def test_kinds_of_state_machine_decoders() -> None:
 
     machines: tuple[MachineDecoder, ...] = (Named, make)
     for machine in machines:
-        result = Decoders(machine=machine).state(data)
+        result = Decoders(machine=machine).state(data, 1)
         assert result is not None
         assert (result.text, result.error) == ("Named({'a': 2})", "")
-    result = Decoders(machine=len).state(data)
+    result = Decoders(machine=len).state(data, 1)
     assert result is not None
     assert result.text == str(len(data))
-    result = Decoders(machine=Named).state(b"no json")
+    result = Decoders(machine=Named).state(b"no json", 1)
     assert result is not None
     assert "JSONDecodeError" in result.error
-    result = Decoders(machine=lambda: 7).state(data)  # type: ignore[arg-type]  # invalid on purpose
+    result = Decoders(machine=lambda: 7).state(data, 1)  # type: ignore[arg-type]  # invalid on purpose
     assert result is not None
     assert "the function returned int" in result.error
-    assert Decoders().state(data) is None
-    result = Decoders(machine=Tally).state(data)
+    assert Decoders().state(data, 1) is None
+    result = Decoders(machine=Tally).state(data, 1)
     assert result is not None
     assert result.text.startswith("Tally({'counts': Counter({'a': 2}), 'order': ['a']")
     result = Decoders(machine=lambda a, b: Tally()).snapshot(BytesIO(data))  # type: ignore[arg-type]  # invalid on purpose
     assert result is not None
     assert "needs arguments" in result.error
+
+
+def test_a_tool_decodes_a_state_with_the_version_of_the_cluster() -> None:
+    def make() -> Ledger:
+        return Declared()
+
+    class Declared(Ledger):
+        machine_version = 2
+
+        def __init__(self) -> None:
+            super().__init__("declared")
+
+    data = Ledger("old").snapshot()
+    decoders = Decoders(machine=make)
+    for result in (decoders.state(data, 1), decoders.snapshot(BytesIO(data))):
+        assert result is not None
+        assert not result.error
+    assert Declared().cluster_version == 2

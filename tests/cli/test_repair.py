@@ -265,12 +265,6 @@ def test_recover_asks_the_members_again_after_the_confirmation(run: Run) -> None
     assert (code, "has a leader" in output) == (1, True)
 
 
-def test_the_survivor_with_a_correct_state_is_preferred(run: Run) -> None:
-    voters = [[*VOTERS, LoggedMember(4, "d", "d:1"), LoggedMember(5, "e", "e:1")]]
-    a, b = log(1, voters=voters, has_diverged=True), log(2, voters=voters)
-    assert run("survivor a:1 LOGS --lost c d e", {}, a=a, b=b) == (0, "b\n")
-
-
 RESTORE = "check-restore a:1 backup LOGS --history history --lost a b"
 
 

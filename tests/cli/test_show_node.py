@@ -95,7 +95,8 @@ Waiting requests
 
 State machine
 
-  class   HashStore
+  class     HashStore
+  version   1; the cluster is at 1
 """
 
 

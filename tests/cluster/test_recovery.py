@@ -152,9 +152,6 @@ def test_the_log_directory_decides_whether_a_snapshot_is_used(
     (old / "log.mdb").unlink()
     prepare(MemStorage.create(), old)
     assert "checksum of" in caplog.text
-    file.with_name("DIVERGED").touch()
-    with pytest.raises(ConfigError, match="had another state"):
-        prepare(MemStorage.create(), old)
 
 
 def test_the_snapshot_is_found_in_a_directory(tmp_path: Path) -> None:

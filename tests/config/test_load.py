@@ -122,7 +122,7 @@ def test_all_problems_are_reported_together(tmp_path: Path) -> None:
         Config.load(path, environment={"RAFTIFY_SHUTDOWN_TIMEOUT": "never"})
     text = str(caught.value)
     for part in (
-        "unknown setting 'tick'; valid settings: accept_state_difference_until, bootstrap_from",
+        "unknown setting 'tick'; valid settings: bootstrap_from",
         "tick_interval must be a number, not 'soon'",
         "lmdb_map_size must be above 0, not -1",
         "cluster_id must be a non-empty string",

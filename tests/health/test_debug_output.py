@@ -26,7 +26,7 @@ async def test_debug_output_has_no_data_and_no_store_ids(cluster: SimulatedClust
     leader, joined = await cluster.leader(), await cluster.join()
     await leader.raft.propose(b"secret" * 600)
     remote = json.dumps((await leader.runtime.api.inspect(timeout=1)).as_dict())
-    assert len(remote) < 3000
+    assert len(remote) < len("secret" * 600)
     assert b"secret".hex() not in remote
     both = remote + json.dumps(asdict(replace(leader.raft.admin.inspect(), peers={})), default=str)
     assert "secret" not in both

@@ -215,8 +215,9 @@ def test_names_come_first_in_one_table_of_80_columns() -> None:
     lines = [line for line in out.getvalue().splitlines() if line.strip(" ─")]
     assert max(map(len, lines)) <= 80
     assert lines[0].startswith("healthy: machine-1 (node 1) is the leader")
-    assert lines[1] == "term 1000000014, version 1.2.3"
-    assert [line.split()[0] for line in lines[2:]] == ["machine", *(f"machine-{i}" for i in peers)]
+    assert lines[1] == "release: the cluster is at version 1, and each member has 1"
+    assert lines[2] == "term 1000000014, version 1.2.3"
+    assert [line.split()[0] for line in lines[3:]] == ["machine", *(f"machine-{i}" for i in peers)]
 
 
 @pytest.mark.parametrize("has_digest", [True, False])
@@ -395,7 +396,7 @@ def test_a_join_waits_for_the_snapshot_of_the_leader(
     )
     status = observe(leader, report(3, applied=0, progress_seconds=60)).status(0)
     assert status.healthy is is_healthy
-    assert len(status.further_lines()) == is_healthy
+    assert ("join" in dict(status.further_lines())) == is_healthy
     reason = _reason_to_wait(status)
     assert reason is not None
     assert reason.kind == "joining"
@@ -447,9 +448,16 @@ def test_a_rollout_is_complete_when_all_members_answer_with_one_hash(
     observed = observe(*(report(i, entry_classes_hash="new1") for i in (1, 2)))
     observed.record("n:3", report(3, entry_classes_hash=last) if last else REFUSED, 0)
     status = observed.status(0)
-    assert [line.label for line in status.further_lines()] == ["release"] * is_complete
+    assert ("1/new1" in dict(status.further_lines())["release"]) == is_complete
     output = io.StringIO()
     show_status(Console(file=output), status)
     assert output.getvalue().count("new1") == (1 if is_complete else 2)
     if last:
         assert _reason_to_wait(status) is None
+
+
+def test_the_status_has_the_version_of_the_cluster_and_of_each_member() -> None:
+    paused = report(3, machine_version=1, cluster_version=1)
+    status = observe(*(report(i, machine_version=3, cluster_version=2) for i in (1, 2)), paused)
+    assert status.status(0).cluster_version == 2
+    assert [member.release() for member in status.status(0).members] == ["3", "3", "1"]

@@ -73,13 +73,3 @@ async def test_an_isolated_member_needs_stale(cluster: SimulatedCluster, is_lead
     with pytest.raises(Rejected, match="--stale"):
         await download(node)
     assert b"acknowledged" in await download(node, stale=True)
-
-
-@simulated()
-async def test_a_member_with_a_wrong_state_needs_stale(cluster: SimulatedCluster) -> None:
-    node = await follower(cluster)
-    await node.raft.propose(b"acknowledged")
-    node.runtime._runner.condition.differ_from_leader()
-    with pytest.raises(Rejected, match="differs"):
-        await download(node)
-    assert b"acknowledged" in await download(node, stale=True)

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from raftify.testing.simulation import SimulatedCluster
-from raftify.testing.simulation.instrumentation import SimulatedWorker
 from tests.support.local_cluster import LocalCluster
-from tests.support.simulation import simulated
 
 
 def flip_a_bit(path: Path) -> None:
@@ -46,22 +42,3 @@ async def test_a_leader_replaces_a_corrupted_snapshot(
     errors = [r.getMessage() for r in caplog.records if r.levelno >= logging.ERROR]
     assert len(errors) == 1
     assert "takes a new one; check the disk" in errors[0]
-
-
-@simulated(1)
-async def test_a_state_that_proves_wrong_behind_a_slow_write_is_not_saved(
-    cluster: SimulatedCluster,
-) -> None:
-    node = cluster.nodes[1]
-    await node.raft.propose(b"a")
-    runner, before = node.runtime._runner, node.runtime.storage.latest_snapshot()
-    await cluster.converge()
-    worker = node.runtime.context.executors.storage
-    assert isinstance(worker, SimulatedWorker)
-    worker._latency.stalled = True
-    taking = asyncio.ensure_future(node.raft.admin.make_snapshot(timeout=20))
-    await cluster.until(lambda: bool(worker._queue))
-    runner.condition.differ_from_leader()
-    node.unstall()
-    await asyncio.gather(taking, return_exceptions=True)
-    assert node.runtime.storage.latest_snapshot() == before

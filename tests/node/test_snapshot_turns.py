@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock, patch
-
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 
@@ -23,6 +21,5 @@ async def test_a_member_loses_its_turn_when_it_needs_the_leaders_snapshot(
 
     await cluster.until(lambda: is_granted(holder))
     assert not is_granted(other)
-    with patch.object(turns, "_raw") as raw:
-        raw.progress = lambda node_id: Mock(pending_request_snapshot=node_id == holder)
+    with turns.waited_for_by(holder):
         assert is_granted(other)

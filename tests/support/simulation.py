@@ -127,6 +127,11 @@ def start_with(node: SimulatedNode, release: Callable[[], AbstractStateMachine])
     node.start()
 
 
+def delete_stop_snapshot(node: SimulatedNode[Any]) -> None:
+    names = node.storage._folder.names
+    del names[next(name for name in names if name.endswith(".stop"))]
+
+
 async def inject_message(node: SimulatedNode[Any], message: Message) -> None:
     """Pass a Raft message to `node`, as if the member in its `from_` had sent it."""
     await node.call(lambda raft: raft._node.context.queue.put_messages([message]))

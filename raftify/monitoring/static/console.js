@@ -116,7 +116,9 @@ function showMembers({ members, problems }) {
     title: machine(member),
     address: `node ${member.node_id}${machine(member) === member.address ? "" : ` · ${member.address}`}`,
     ...Object.fromEntries(TIMES.map((key) => [key, shortTime(member[key])])),
-    release: member.entry_classes_hash ? `release ${member.entry_classes_hash}` : "",
+    release: member.machine_version
+      ? `release ${[member.machine_version, member.entry_classes_hash].filter(Boolean).join("/")}`
+      : "",
     data: bytes(member.data_bytes),
     snapshot: duration(member.snapshot_age_seconds),
   })));

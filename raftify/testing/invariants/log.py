@@ -279,6 +279,8 @@ class IndexOrder(Invariant):
         #: For each node the last snapshot that the current process did not create itself.
         self._received_snapshot: dict[int, int] = {}
         self._state_machine_index: dict[int, int] = {}
+        #: The id of a node and the index of a snapshot that it can store as a copy of the state.
+        self._offered: set[tuple[int, int]] = set()
         #: A new process can restore or replay these entries before its core has delivered them.
         self._commit_at_start: dict[int, int] = {}
 
@@ -286,6 +288,10 @@ class IndexOrder(Invariant):
         self._received_snapshot[node.id] = node.disk.snapshot_index
         self._state_machine_index[node.id] = 0
         self._commit_at_start[node.id] = node.disk.hard_state.commit
+
+    def on_receive(self, node: NodeView, message: Message) -> None:
+        if message.snapshot is not None:
+            self._offered.add((node.id, message.snapshot.metadata.index))
 
     def on_restore(self, node: NodeView, index: int) -> None:
         self._state_machine_index[node.id] = index
@@ -304,9 +310,10 @@ class IndexOrder(Invariant):
             received_snapshot = self._received_snapshot[node.id] = before_log
         committed = log.committed
         compacted, snapshot = disk.first_index - 1, disk.snapshot_index
+        is_copy = (node.id, snapshot) in self._offered
         if not (
             compacted <= snapshot <= committed
-            and snapshot <= max(node.applied, received_snapshot)
+            and (snapshot <= max(node.applied, received_snapshot) or is_copy)
             and node.applied <= max(log.applied, self._commit_at_start.get(node.id, 0))
             and log.applied <= committed <= log.last_index()
         ):

@@ -88,7 +88,10 @@ class Observer:
         """`node` sends `message`. The network may still lose, delay or corrupt it."""
 
     def on_apply(self, node: NodeView, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
-        """The state machine of `node` applied `entries` and returned `results`."""
+        """The state machine of `node` applied `entries` and returned `results`.
+
+        There are no results for entries that it had stored before its start (`applied_index`).
+        """
 
     def on_restore(self, node: NodeView, index: int) -> None:
         """The state machine of `node` restored the snapshot at `index`."""

@@ -49,7 +49,7 @@ from raftify.transport.own_network.server import NetworkServer, failure
 from raftify.transport.own_network.signatures import WRONG_SECRET
 from raftify.transport.protocol.handshake import peer_metadata
 from raftify.wire import raft_service_pb2 as pb
-from raftify.wire.framing import first_chunk, pack_batch, pack_schemas
+from raftify.wire.framing import first_chunk, pack_batch, pack_release
 
 #: A heartbeat is overdue after this multiple of its interval.
 _OVERDUE: Final = 1.2
@@ -171,8 +171,8 @@ class _MessageSender(PeerSender):
     async def _run_stream(self, call: NetworkCall) -> None:
         """Send batches until the handshake is outdated, or `close` is complete."""
         queue, timeout = self._queue, self._config.request_timeout
-        schemas = self._handshake.entry_schemas
-        await call.send(pack_batch([]) if schemas is None else pack_schemas(schemas), timeout)
+        release = self._handshake.release
+        await call.send(pack_batch([]) if release is None else pack_release(release), timeout)
         self._on_connected()
         batch: list[Message] = []
         while True:

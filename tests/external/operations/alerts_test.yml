@@ -225,7 +225,7 @@ tests:
           - exp_labels: {job: raftify, cluster_id: bad, severity: critical}
             exp_annotations:
               summary: The states of the members differ
-              description: Search the logs for "the state machines differ".
+              description: Run raftify-cli status, which names the member and the repair.
   - interval: 5m  # "good" restarts directly after its backup at 20 h
     input_series:
       - {series: 'raftify_last_backup_timestamp_seconds{job="raftify",cluster_id="good"}', values: '0x239 72000 0x200'}

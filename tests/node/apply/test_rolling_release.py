@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from raftify.cli.main import main
 from raftify.client import create_client
 from tests.support.ports import free_address
 from tests.support.processes import NodeProcess, ProcessCluster
@@ -37,13 +38,17 @@ async def test_a_rolling_release_and_a_rollback(tmp_path: Path) -> None:
                     await start(node, release)
                     assert await node.ask("query") == "ann"
 
-            # An entry runs with both releases. The new one is the minority, and stops.
+            # An entry runs with both releases. The upgraded member reports it, and continues.
             first = nodes[0]
             await first.quit()
             await start(first, NEW)
             await session.propose(b"bob 50")
-            assert await asyncio.wait_for(first.process.wait(), 30) == 1
-            assert "differs from the one" in first.log_dir.with_suffix(".log").read_text()
+            async with create_client(first.address) as one, asyncio.timeout(30):
+                while not (await one.admin.inspect()).is_diverged:  # noqa: ASYNC110 - no event
+                    await asyncio.sleep(0.05)
+            await first.quit()
             await start(first, OLD)
+            command = ["keep-state", addresses[1], str(ids[1]), "--yes"]
+            assert await asyncio.to_thread(main, command) == 0
             assert [await node.ask("query") for node in nodes] == ["ann bob"] * 3
             assert [node.node_id for node in nodes] == ids
