@@ -35,6 +35,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Final
@@ -83,6 +84,7 @@ class SnapshotTurns:
         self._lags_time = 0.0
         #: The members that wait for a copy of this leader's state.
         self._copiers: list[int] = []
+        self._last_copy_time = -math.inf
         #: The last pause that a member has reported to this node as the leader, in seconds.
         self._reported_pause: float | None = None
         #: The member that has reported this pause, or 0. It is preferred as the next leader.
@@ -127,6 +129,12 @@ class SnapshotTurns:
             yield
         finally:
             self._copiers.remove(node_id)
+            self._last_copy_time = asyncio.get_running_loop().time()
+
+    def is_being_copied(self) -> bool:
+        """Return True during a copy of this leader's state, and while the next one may follow."""
+        is_recent = asyncio.get_running_loop().time() < self._last_copy_time + _TURN_SECONDS
+        return bool(self._copiers) or is_recent
 
     def _request(self, node_id: int) -> bool:
         """Grant or renew the turn of `node_id` and return True, or queue that member.

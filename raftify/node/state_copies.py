@@ -79,7 +79,7 @@ class StateCopies:
     def on_tick(self) -> None:
         """Start a copy if that can end a pause."""
         state = self._state
-        if not state.pause or state.difference or self._copying:
+        if not state.pause or state.is_diverged or self._copying:
             return
         leaders = self._context.activity.releases.get(state.leader_id)
         if leaders is None or asyncio.get_running_loop().time() < self._next_time:

@@ -1,4 +1,4 @@
-"""A corrupted snapshot file is replaced, and a wrong state gets no snapshot."""
+"""A node replaces a snapshot whose file is corrupted."""
 
 from __future__ import annotations
 

@@ -8,6 +8,7 @@ import pytest
 
 from raftify import OutcomeUnknown
 from raftify.testing.simulation.network import LinkConditions
+from raftify.typed import entry_decoder
 from tests.support.releases.ledger import Book, Book2
 from tests.support.releases.site import CHECK_INTERVAL, STYLES, Node, Site, at_site
 from tests.support.simulation import delete_stop_snapshot
@@ -67,8 +68,8 @@ async def test_a_follower_acknowledges_entries_while_the_snapshot_is_taken(site:
 @at_site()
 async def test_a_paused_member_whose_digest_differs_keeps_its_state(site: Site) -> None:
     _, node, _ = await begin_with_two_versions(site)
-    await node.raft.admin.make_snapshot()
-    assert await site.restart(node, "cleanup")
+    assert await site.restart(node)
+    node.runtime._runner._decode = entry_decoder(Book2)
     node.machine.add_row("ghost", 100)
     await site.cluster.until(lambda: node.runtime.state.difference is not None)
     assert await site.write(Book)
@@ -133,4 +134,28 @@ async def test_a_follower_that_lacks_the_entries_installs_the_copy(site: Site) -
     await asyncio.sleep(1)
     await site.client.admin.keep_state(leader.id)
     node.disk_latency = 0.0
+    await site.assert_exact()
+
+
+@at_site()
+async def test_keep_state_succeeds_soon_after_its_timeout(site: Site) -> None:
+    leader, node, _ = await site.begin()
+    await site.end_writes()
+    for number in range(100):
+        await leader.raft.propose(Book(f"{number:01000}", 2))
+    await site.cluster.converge()
+    site.cluster.network.set_link(leader.name, node.name, LinkConditions(bytes_per_second=20_000))
+    with pytest.raises(OutcomeUnknown):
+        await site.client.admin.keep_state(leader.id, timeout=1)
+    await site.client.admin.keep_state(leader.id)
+
+
+@at_site()
+async def test_a_kept_member_with_other_classes_stays_the_leader(site: Site) -> None:
+    kept, *_ = await site.begin()
+    await site.roll("declared", [kept])
+    await asyncio.sleep(3)
+    for node in site.nodes:
+        node.disk_latency = 0.05
+    await site.client.admin.keep_state(kept.id)
     await site.assert_exact()

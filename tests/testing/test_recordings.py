@@ -99,3 +99,14 @@ def test_migrate_runs_on_the_recorded_state(tmp_path: Path) -> None:
     record(tmp_path, partial(CheckedLedger, "old"))
     with pytest.raises(KeyError, match="'a', 'b'"):
         check(tmp_path, partial(Broken, "declared"))
+
+
+def test_a_changed_migrate_fails(tmp_path: Path) -> None:
+    class Other(CheckedLedger):
+        def migrate(self) -> None:
+            pass
+
+    record(tmp_path, partial(CheckedLedger, "old"))
+    record(tmp_path, partial(CheckedLedger, "declared"))
+    with pytest.raises(Failed, match="`migrate` gives another state"):
+        check(tmp_path, partial(Other, "declared"))

@@ -173,8 +173,8 @@ async def test_only_the_newest_waiting_snapshot_is_sent(pair: tuple[Running, Run
     one.transport.send([snapshot_message(2, 1, b"waiting", index=11)])
     one.transport.send([snapshot_message(2, 1, b"newest", index=12)])
     held.release.set()
-    await one.node.until(lambda: len(one.node.snapshots) == 2)
-    assert one.node.snapshots == [(2, True), (2, True)]
+    await one.node.until(lambda: one.node.snapshots)
+    assert one.node.snapshots == [(2, True)]
     assert [_index(m) for m in two.node.received] == [10, 12]
 
 

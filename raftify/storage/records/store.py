@@ -430,7 +430,7 @@ class RecordStorage(StableStorage):
             self._store_ids = store_ids
 
     def check_recoverable(self) -> None:
-        """Raise StorageError if the data is wrong or damaged, so that `recover` would refuse it."""
+        """Raise StorageError if the data is damaged, so that `recover` would refuse it."""
         check_recoverable(self, self._files, was_copied=self._was_copied)
 
     def recover(self, address: str = "", *, force: bool = False, now: float | None = None) -> None:
@@ -451,7 +451,7 @@ class RecordStorage(StableStorage):
 
         Raises:
             StorageError: the membership does not contain this node, and `address` is empty. Or the
-                data is wrong or damaged, and `force` is False.
+                data is damaged, and `force` is False.
         """
         with self._write_lock:
             view = self._initialized()

@@ -19,22 +19,29 @@ from raftify.state_machine import AbstractStateMachine
 
 @dataclass
 class Step:
-    """An entry, and the state after it."""
+    """An entry, the text of its rejection if it has one, and the state after it."""
 
     entry: bytes
-    is_rejected: bool
+    rejection: bytes
     state: bytes
     digest: bytes
 
 
 @dataclass
 class Recording:
-    """The schemas of the entry classes, and the steps from one snapshot to another."""
+    """The schemas of the entry classes, and the steps from one snapshot to another.
+
+    Attributes:
+        previous_snapshot: `last_snapshot` of the previous version; empty without its recording.
+        migrated: the state that `migrate` makes of that snapshot.
+    """
 
     schemas: bytes
     first_snapshot: bytes
     steps: list[Step]
     last_snapshot: bytes
+    previous_snapshot: bytes
+    migrated: bytes
 
     def write(self, path: Path) -> None:
         text = json.dumps(asdict(self), indent=1, default=lambda data: data.decode("latin-1"))
@@ -55,14 +62,18 @@ class Recording:
         """
         for before, after in zip(self.steps, new.steps, strict=True):
             entry = f"the entry {before.entry.decode('latin-1'):.200}"
-            if before.is_rejected != after.is_rejected:
-                return f"{entry} is {'now' if after.is_rejected else 'no longer'} rejected"
+            if before.rejection and not after.rejection:
+                return f"{entry} is no longer rejected"
+            if after.rejection and not before.rejection:
+                return f"{entry} is now rejected with {after.rejection.decode()}"
             if before.state != after.state:
                 return f"{entry} gives another state:{_excerpts(before.state, after.state)}"
             if before.digest != after.digest:
                 return f"{entry} gives another digest:{_excerpts(before.digest, after.digest)}"
         if self.steps and restored != (state := self.steps[-1].state):
             return f"`restore` gives another state:{_excerpts(state, restored)}"
+        if new.previous_snapshot and self.migrated != new.migrated:
+            return f"`migrate` gives another state:{_excerpts(self.migrated, new.migrated)}"
         if compares_classes and self.schemas != new.schemas:
             return f"the entry classes differ:{_excerpts(self.schemas, new.schemas)}"
         return ""

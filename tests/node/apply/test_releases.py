@@ -192,6 +192,19 @@ async def test_a_leader_with_old_classes_hands_over(site: Site, style: str) -> N
     await site.assert_exact()
 
 
+@at_site()
+async def test_an_upgraded_leader_does_not_hand_over_to_an_unwanted_one(site: Site) -> None:
+    *upgraded, old = await site.begin()
+    config = site.cluster.config
+    old.config = replace(config, raft_config=replace(config.raft_config, priority=-1))
+    await site.roll("old", [old])
+    await site.roll("declared", upgraded)
+    await asyncio.sleep(10)
+    term = old.runtime.state.term
+    await asyncio.sleep(20)
+    assert old.runtime.state.term == term
+
+
 @typed_styles
 @at_site()
 async def test_a_skipped_release_pauses_one_member_and_copies_nothing(
