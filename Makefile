@@ -140,6 +140,7 @@ check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=focused SEEDS=300
 	$(MAKE) sim KIND=start SEEDS=200
 	$(MAKE) sim KIND=rollout SEEDS=200
+	$(MAKE) sim KIND=failures SEEDS=200
 	$(MAKE) sim KIND=full SEEDS=100
 	$(MAKE) sim KIND=network SEEDS=50
 

@@ -108,6 +108,13 @@ groups:
         annotations:
           summary: A member is much slower than the others, or has a wrong clock
           description: Run raftify-cli status, which names the cause and the next step.
+      - alert: RaftifyEntriesFail
+        expr: max by (job, cluster_id) (increase(raftify_apply_failures_total[1h])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The state machine has raised an exception for an entry
+          description: Run raftify-cli status, and send the log of a node to the program's vendor.
       - alert: RaftifyReplicasDiverged
         expr: max by (job, cluster_id) (increase(raftify_state_differences_total[1h]) + raftify_diverged) > 0
         for: 1m

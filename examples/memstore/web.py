@@ -67,6 +67,8 @@ def http_status(error: errors.RaftifyError) -> HTTPStatus:
             return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
         case errors.RejectEntry() | errors.ConfChangeRejected():
             return HTTPStatus.CONFLICT
+        case errors.ApplyFailed():  # a bug in `apply`, so a retry would fail again
+            return HTTPStatus.INTERNAL_SERVER_ERROR
         case errors.OutcomeUnknown():  # the request may still take effect
             return HTTPStatus.GATEWAY_TIMEOUT
         case errors.Rejected() | errors.NodeStopped():  # the request had no effect

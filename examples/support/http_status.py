@@ -6,6 +6,7 @@ from http import HTTPStatus
 from typing import Final
 
 from raftify.errors import (
+    ApplyFailed,
     ConfChangeRejected,
     ConfigError,
     JoinRejected,
@@ -30,6 +31,7 @@ _STATUS: Final[tuple[tuple[type[RaftifyError], HTTPStatus], ...]] = (
     (ConfChangeRejected, HTTPStatus.CONFLICT),
     (JoinRejected, HTTPStatus.CONFLICT),
     # A retry would fail again.
+    (ApplyFailed, HTTPStatus.INTERNAL_SERVER_ERROR),
     (QueryFailed, HTTPStatus.INTERNAL_SERVER_ERROR),
     # The request may have taken effect, or may still do so.
     (OutcomeUnknown, HTTPStatus.GATEWAY_TIMEOUT),

@@ -25,6 +25,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Final
 
 from raftify.concurrency.tasks import Deadline, settle
@@ -110,6 +111,7 @@ class StateCopies:
         state, applier, logger = self._state, self._applier, self._context.logger
         leader = label_of(state.membership, leader_id)
         restores = applier.restore_count
+        is_refused = False
         try:
             with applier.holding():
                 snapshot = await self._receive(leader_id, deadline)
@@ -117,7 +119,10 @@ class StateCopies:
                     await self._save(snapshot)
             await state.wait_forever_until(lambda: applier.restore_count > restores)
         except RaftifyError as error:
-            logger.info("%s could not copy the state of %s: %s", state.label, leader, error)
+            # A refusal costs the leader nothing, and can last for long.
+            is_refused = isinstance(error, Rejected)
+            level = logging.DEBUG if is_refused else logging.INFO
+            logger.log(level, "%s could not copy the state of %s: %s", state.label, leader, error)
             raise
         else:
             index = snapshot.metadata.index
@@ -125,7 +130,8 @@ class StateCopies:
         finally:
             self._copying = None
             self._next_time = asyncio.get_running_loop().time() + self._delay
-            self._delay = min(2 * self._delay, _MAX_DELAY)
+            if not is_refused:
+                self._delay = min(2 * self._delay, _MAX_DELAY)
             state.notify()
 
     async def _receive(self, leader_id: int, deadline: Deadline) -> Snapshot:
@@ -195,8 +201,8 @@ class StateCopies:
         def check() -> bool:
             if not state.is_leader or state.term != term:
                 raise context.loop_executor.not_leader()
-            if state.pause:
-                raise Rejected(f"{state.label} {state.pause}")
+            if state.pause or self._applier.condition.failures:
+                raise Rejected(f"{state.label} cannot apply its log either")
             return state.applied >= index
 
         await state.wait_until(check, timeout=timeout, what=f"applying entry {index}")

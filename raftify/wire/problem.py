@@ -36,7 +36,10 @@ class ProblemKind(StrEnum):
     STATE_MACHINE = "state machine"
     #: The method or callback `Problem.name` has recently failed or was slow. The node still works.
     METHOD = "method"
-    #: The state differs from the leader's or, with the name "start", from that before the start.
+    #: `apply` has raised an exception or, with the name "migrate", the switch of a release has.
+    FAILED_ENTRY = "failed entry"
+    #: The state differs from the leader's. With a name, it differs from the node's own earlier
+    #: state.
     DIGEST = "digest"
     #: A member has another release than the cluster, and the switch waits for other members.
     MIXED_RELEASES = "mixed releases"

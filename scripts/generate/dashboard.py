@@ -53,6 +53,7 @@ PLOTS = [
         "sum by (peer) (round(increase(raftify_peer_reconnects_total{}[15m])))",
     ),
     ("Clock difference", "s", "min by (peer) (abs(raftify_peer_clock_offset_seconds{}))"),
+    ("Failed entries", "none", "raftify_apply_failures_total{}"),
     ("Comparisons with different states", "none", "raftify_state_differences_total{}"),
     (
         "Age of the last backup",

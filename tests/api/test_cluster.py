@@ -12,13 +12,13 @@ from raftify.api.raft import Raft
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     AddressInUse,
+    ApplyFailed,
     ConfigError,
     JoinRejected,
     NodeStopped,
     NoLeader,
     OutcomeUnknown,
     ProposalTooLarge,
-    StateMachineError,
     StorageIdentityMismatch,
     StoreIdMismatch,
 )
@@ -210,23 +210,14 @@ async def test_a_proposal_above_the_limit_is_rejected(tmp_path: Path) -> None:
             await first_node.raft.propose("text")  # type: ignore[call-overload]
 
 
-async def test_an_exception_in_apply_stops_the_node(tmp_path: Path) -> None:
+async def test_an_exception_in_apply_fails_one_call(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
         await node.raft.propose(b"fine")
-        with pytest.raises(OutcomeUnknown, match="apply of Tally raised ValueError"):
+        with pytest.raises(ApplyFailed, match="ValueError"):
             await node.raft.propose(b"poison")
-        with pytest.raises(StateMachineError, match="ValueError"):
-            await node.task
-        cluster.nodes.clear()
-        with pytest.raises(NodeStopped):
-            await node.raft.propose(b"more")
-        # The entry is in the log, so the node stops there again and never skips it.
-        again = cluster.restart(node)
-        with pytest.raises(StateMachineError):
-            await again.task
-        assert again.machine.order == ["fine"]
-        cluster.nodes.clear()
+        await node.raft.propose(b"more")
+        assert node.machine.order == ["fine", "more"]
 
 
 async def test_an_empty_proposal_is_applied(node: LocalNode) -> None:

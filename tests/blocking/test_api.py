@@ -24,10 +24,12 @@ from raftify import AbstractStateMachine, Config, MemStorage, blocking
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
 from raftify.errors import (
+    ApplyFailed,
     ConfigError,
     NodeStopped,
     OutcomeUnknown,
     StateMachineError,
+    StorageError,
     StorageLocked,
 )
 from raftify.monitoring import RunningState
@@ -43,6 +45,8 @@ CONFIG = Config(tick_interval=0.01)
 
 class Inverse(AbstractStateMachine):
     def apply(self, data: bytes) -> bytes:
+        if data == b"disk":
+            raise StorageError("the disk is full")
         return str(1 / int(data)).encode()
 
     def snapshot(self) -> bytes:
@@ -187,13 +191,15 @@ def test_a_failed_start_raises(raft: blocking.Raft[Inverse], options: Any) -> No
 def test_a_failed_node_is_reported(options: Any) -> None:
     stack = ExitStack()
     raft = stack.enter_context(blocking.Raft.open(Inverse(), **options))
-    with pytest.raises(OutcomeUnknown):
+    with pytest.raises(ApplyFailed, match="ZeroDivisionError"):
         raft.propose(b"0")
+    with pytest.raises(OutcomeUnknown):
+        raft.propose(b"disk")
     with pytest.raises(StateMachineError):
         raft.wait_until_stopped()
-    with pytest.raises(NodeStopped, match="ZeroDivisionError"):
+    with pytest.raises(NodeStopped, match="StorageError"):
         raft.propose(b"1")
-    with pytest.raises(StateMachineError, match="ZeroDivisionError"):
+    with pytest.raises(StateMachineError, match="StorageError"):
         stack.close()
 
 

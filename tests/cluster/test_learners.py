@@ -177,8 +177,7 @@ async def test_a_learner_whose_apply_fails_does_not_become_a_voter(
         with pytest.raises(ConfChangeRejected, match="has not applied its log"):
             await leader.raft.change_config(add=[new.id])
     may_fail.set()
-    with pytest.raises(StateMachineError):
-        await new.outcome()
+    await cluster.until(lambda: bool(new.runtime.state.pause))
     assert voters(leader) == {leader.name}
     await leader.raft.propose(b"z")
 

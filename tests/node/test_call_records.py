@@ -21,6 +21,7 @@ from raftify import (
     StreamingStateMachine,
 )
 from raftify.errors import (
+    ApplyFailed,
     NodeStopped,
     OutcomeUnknown,
     QueryFailed,
@@ -122,7 +123,7 @@ async def warning_for(cluster: SimulatedCluster, node: SimulatedNode, name: str)
 
 @pytest.mark.real
 @pytest.mark.parametrize("method", ENDINGS)
-@pytest.mark.parametrize("name", ["apply", "snapshot", "restore"])
+@pytest.mark.parametrize("name", ["snapshot", "restore"])
 async def test_the_node_fails_with_the_name_of_the_method(
     name: str, method: Callable[..., object], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -136,6 +137,16 @@ async def test_the_node_fails_with_the_name_of_the_method(
         await run(machine_with(name, method))
     assert failure.value.operation == name
     assert str(failure.value) in messages(caplog, logging.ERROR)
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("method", ENDINGS)
+async def test_an_ending_of_apply_fails_its_entry(
+    method: Callable[..., object], tmp_path: Path
+) -> None:
+    async with real_node(machine_with("apply", method), tmp_path) as raft:
+        with pytest.raises(ApplyFailed):
+            await raft.propose(b"entry")
 
 
 @pytest.mark.real

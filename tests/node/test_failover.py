@@ -36,7 +36,12 @@ async def settled_leader(cluster: SimulatedCluster) -> SimulatedNode:
     return await cluster.leader()
 
 
-async def check_fast_election(cluster: SimulatedCluster, schedule: Schedule) -> None:
+async def check_fast_election(cluster: SimulatedCluster, schedule: Schedule) -> int:
+    """Assert that a write succeeds soon after `schedule`. Return the number of new terms.
+
+    With more than three voters, two nodes can win their pre-votes before they hear of each other.
+    They then split the votes, which costs one more term and two ticks.
+    """
     leader = await settled_leader(cluster)
     term = highest_term(cluster)
     await schedule(cluster, leader)
@@ -44,7 +49,9 @@ async def check_fast_election(cluster: SimulatedCluster, schedule: Schedule) -> 
     await cluster.until(lambda: highest_term(cluster) > term)
     await (await cluster.leader()).raft.propose(b"after the election")
     assert cluster.now - began < SOON
-    assert highest_term(cluster) == term + 1
+    terms = highest_term(cluster) - term
+    assert terms <= (1 if len(leader.runtime.state.membership.conf_state.voters) <= 3 else 2)
+    return terms
 
 
 # -- one new term ---------------------------------------------------------------------------
@@ -120,11 +127,21 @@ FAILURES: list[Schedule] = [
 @pytest.mark.parametrize("size", [3, 5, pytest.param(7, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("schedule", FAILURES)
 @simulated(0)
-async def test_a_dead_leader_is_replaced_in_one_term(
+async def test_a_dead_leader_is_replaced_without_a_timeout(
     cluster: SimulatedCluster, schedule: Schedule, size: int
 ) -> None:
     await cluster.start(size, learners=1)
     await check_fast_election(cluster, schedule)
+
+
+@simulated(5)
+async def test_five_voters_rarely_split_their_votes(cluster: SimulatedCluster) -> None:
+    terms = 0
+    for _ in range(20):
+        leader = await cluster.leader()
+        terms += await check_fast_election(cluster, kill)
+        leader.start()
+    assert terms <= 23
 
 
 @simulated(5)

@@ -103,7 +103,7 @@ def test_an_invalid_committed_entry_is_ignored(entry: Entry) -> None:
     """If a node stopped because of it, it would stop again after every restart."""
     before = Membership.of(Peers({1: "a:1"}), index=1)
     logger = logging.getLogger("test")
-    applier = ConfChangeApplier(FakeRawNode(), before, logger, lambda *_: None)  # type: ignore[arg-type]  # all it needs
+    applier = ConfChangeApplier(FakeRawNode(), before, logger)  # type: ignore[arg-type]  # all it needs
     assert applier.apply([entry]) is None
     assert applier.membership is before
 

@@ -11,6 +11,7 @@ from raftify.api.raft import Raft
 from raftify.client.client import RaftServiceClient
 from raftify.client.payloads import payload
 from raftify.errors import (
+    ApplyFailed,
     InvariantViolation,
     NodeRemoved,
     RaftifyError,
@@ -330,8 +331,9 @@ class FinalChecks(Actor):
         context, client = self.context, self._client
         for node in members:
             call = await client.write(node, 10.0, must_succeed=True)
-            # `RejectEntry` is an answer of `apply`, so the cluster has committed the entry.
-            if call.outcome is not Outcome.OK and not isinstance(client.last_error, RejectEntry):
+            # These errors come from `apply`, so the cluster has committed the entry.
+            is_answered = isinstance(client.last_error, RejectEntry | ApplyFailed)
+            if call.outcome is not Outcome.OK and not is_answered:
                 raise CheckFailed(f"a write at {node} failed after recovery") from client.last_error
             operation = context.workload.draw_read(client.random)
             if operation is not None:

@@ -226,6 +226,19 @@ tests:
             exp_annotations:
               summary: The states of the members differ
               description: Run raftify-cli status, which names the member and the repair.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_apply_failures_total{job="raftify",cluster_id="good"}', values: '0x60'}
+      - {series: 'raftify_apply_failures_total{job="raftify",cluster_id="bad"}', values: '0x5 1x55'}
+    alert_rule_test:
+      - {alertname: RaftifyEntriesFail, eval_time: 6m}
+      - alertname: RaftifyEntriesFail
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: The state machine has raised an exception for an entry
+              description: Run raftify-cli status, and send the log of a node to the program's vendor.
   - interval: 5m  # "good" restarts directly after its backup at 20 h
     input_series:
       - {series: 'raftify_last_backup_timestamp_seconds{job="raftify",cluster_id="good"}', values: '0x239 72000 0x200'}

@@ -18,6 +18,7 @@ from raftify import (
     RejectEntry,
     StateMachineError,
 )
+from raftify.errors import ApplyFailed, StorageError
 from raftify.errors.reasons import ErrorReason
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import simulated, start_with
@@ -70,7 +71,7 @@ class Sum(AbstractStateMachine):
 
     def commit(self) -> None:
         if self.database.is_broken:
-            raise OSError("the commit has failed")
+            raise StorageError("the commit has failed")
         self.database.total = self.total
         self.database.index = self.entry_index
         self.database.commits += 1
@@ -184,7 +185,7 @@ async def test_a_failed_commit_stops_the_node_and_the_next_start_applies_the_ent
     with pytest.raises(StateMachineError) as raised:
         await node.outcome()
     assert raised.value.operation == "batch"
-    assert isinstance(raised.value.__cause__, OSError)
+    assert isinstance(raised.value.__cause__, StorageError)
 
     node.machine.database.is_broken = False
     start_again(node)
@@ -193,7 +194,7 @@ async def test_a_failed_commit_stops_the_node_and_the_next_start_applies_the_ent
 
 @pytest.mark.parametrize("suppresses", [False, True])
 @scenario
-async def test_an_error_of_apply_stops_the_node_also_if_the_block_suppresses_it(
+async def test_an_error_of_apply_fails_its_entry_also_if_the_block_suppresses_it(
     cluster: Cluster, machine: type[Sum], *, suppresses: bool
 ) -> None:
     node = await start(cluster, machine)
@@ -202,13 +203,9 @@ async def test_an_error_of_apply_stops_the_node_also_if_the_block_suppresses_it(
     results = await asyncio.gather(
         node.raft.propose(Add(1)), node.raft.propose(FAILING), return_exceptions=True
     )
-    with pytest.raises(StateMachineError) as raised:
-        await node.outcome()
-    assert raised.value.operation == "apply"
-    assert isinstance(raised.value.__cause__, ValueError)
-    # The first entry was in the same transaction, so it has no result.
-    assert all(isinstance(result, OutcomeUnknown) for result in results)
-    assert node.machine.database.total == 0
+    assert results[0] == 1
+    assert isinstance(results[1], ApplyFailed)
+    assert node.machine.database.total == 1
 
 
 def crash_after_commit_of(total: int, node: Node) -> None:

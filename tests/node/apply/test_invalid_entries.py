@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import grpc
 import pytest
 
 from raftify import RejectEntry, create_client
-from raftify.errors import QueryFailed, RaftifyError, StateMachineError
+from raftify.errors import ApplyFailed, QueryFailed
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.transport.connection.rpc_errors import typed_error_in
@@ -109,7 +108,7 @@ async def test_a_long_reason_reaches_grpc_clients(tmp_path: Path) -> None:
 
 
 @simulated(machine=Digits)
-async def test_another_exception_names_the_entry_and_a_remedy_that_works(
+async def test_another_exception_names_the_entry_and_the_line_but_no_data(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def apply(self: Digits, data: bytes) -> bytes:
@@ -117,21 +116,12 @@ async def test_another_exception_names_the_entry_and_a_remedy_that_works(
 
     leader = await cluster.leader()
     await leader.raft.propose(b"1")
-    index, term = await cluster.converge() + 1, leader.raft.metrics().term
+    index = await cluster.converge() + 1
     monkeypatch.setattr(Digits, "apply", apply)
-    with pytest.raises(RaftifyError):
+    with pytest.raises(ApplyFailed, match=f"entry {index} .* test_invalid_entries.py") as raised:
         await leader.raft.propose(b"secret")
-    await asyncio.sleep(20)
-    assert isinstance(leader.failure, StateMachineError)
-    for part in (f"index {index}", f"term {term}", "RejectEntry", "test_invalid_entries.py"):
-        assert part in str(leader.failure)
-    assert "secret" not in str(leader.failure)
-    assert "secret" in str(leader.failure.__cause__)
-    monkeypatch.undo()
-    for node in cluster.nodes.values():
-        if not node.running:
-            node.start()
-    assert await (await cluster.leader()).raft.propose(b"1") == b"1:2"
+    assert "secret" not in str(raised.value)
+    assert "secret" not in str(leader.runtime.report().problems)
 
 
 @pytest.mark.real

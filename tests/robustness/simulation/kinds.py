@@ -14,6 +14,7 @@ KINDS = {
     "core": "tests.robustness.simulation.core.core_run",
     "start": "tests.cluster.lifecycle_run",
     "rollout": "tests.robustness.simulation.rollout_run",
+    "failures": "tests.robustness.simulation.failures_run",
 }
 
 

@@ -1,13 +1,15 @@
-"""A ledger with several releases, in four styles, and the oracle that judges its results.
+"""A ledger with several releases, in several styles, and the oracle that judges its results.
 
 The result of an entry is its booked amount and the total so far. So a final state fits only one
-result for each entry.
+result for each entry. By default, `apply` has a bug: it raises KeyError for a key that begins with
+"bad", after it has changed the state.
 
 | Release  | Version | Change |
 |----------|---------|--------|
 | old      | 1       | |
 | declared | 2       | a fee, a limit, cents, other snapshots and digests, and the class `Book2` |
 | cleanup  | 3       | follows "declared", without `Book` and without the code of version 1 |
+| skipping | 3       | like "declared", with two steps of `migrate` |
 | forgot   | 1       | the fee and the limit, without a version |
 | harmless | 1       | the class `Book2`, and another digest |
 """
@@ -16,7 +18,8 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from typing import Any
@@ -44,6 +47,7 @@ RELEASES: dict[str, tuple[EntryType, int, int]] = {
     "old": (Book, 1, 1),
     "declared": (Book | Book2, 1, 2),
     "cleanup": (Book2, 2, 3),
+    "skipping": (Book | Book2, 1, 3),
     "forgot": (Book, 1, 1),
     "harmless": (Book | Book2, 1, 1),
 }
@@ -56,6 +60,12 @@ class Ledger(AbstractStateMachine):
         self.release = release
         self.entry_type, self.min_machine_version, self.machine_version = RELEASES[release]
         self._rows: dict[str, int] = {}
+        #: Returns True if `apply` raises for a key.
+        self.fails: Callable[[str], bool] = lambda key: key.startswith("bad")
+        #: The version for which `migrate` raises, or 0.
+        self.broken_version = 0
+        #: The number of calls of `restore` and of `migrate`.
+        self.calls = Counter[str]()
 
     @property
     def unit(self) -> int:
@@ -68,19 +78,25 @@ class Ledger(AbstractStateMachine):
                 raise RejectEntry("too much")
             amount -= 1
         self.add_row(key, amount * self.unit)
+        if self.fails(key):
+            raise KeyError(key)
         return [amount, sum(self.rows().values()) // self.unit]
 
     def apply(self, entry: Any) -> Any:
         return self.book(*astuple(entry))
 
     def migrate(self) -> Any:
+        self.calls["migrate"] += 1
         if self.cluster_version == 2:
             self.set_rows({key: 100 * value for key, value in self.rows().items()})
+        if self.cluster_version == self.broken_version:
+            raise ZeroDivisionError
 
     def snapshot(self) -> bytes:
         return json.dumps({f"in 1/{self.unit} euro": self.rows()}).encode()
 
     def restore(self, data: bytes) -> None:
+        self.calls["restore"] += 1
         self.set_rows(json.loads(data)[f"in 1/{self.unit} euro"])
 
     def euros(self) -> dict[str, float]:
@@ -149,6 +165,22 @@ class StoredLedger(CheckedLedger):
     def set_rows(self, rows: dict[str, int]) -> None:
         self.database.execute("DELETE FROM rows")
         self.database.executemany("INSERT INTO rows VALUES (?, ?)", rows.items())
+
+
+class AtomicLedger(StoredLedger):
+    """Undoes a failed entry itself."""
+
+    has_atomic_apply = True
+
+    def apply(self, entry: Any) -> Any:
+        self.database.execute("SAVEPOINT entry")
+        try:
+            return super().apply(entry)
+        except KeyError:
+            self.database.execute("ROLLBACK TO entry")
+            raise
+        finally:
+            self.database.execute("RELEASE entry")
 
 
 def contradictions(results: Mapping[str, list[int] | None], ledger: Ledger) -> list[str]:

@@ -12,11 +12,12 @@ from inspect import signature
 from itertools import count
 from typing import Any
 
-from raftify import DeadlineExceeded, RaftifyError, RejectEntry
+from raftify import ApplyFailed, DeadlineExceeded, RaftifyError, RejectEntry
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import Problem, ProblemKind
 from tests.support.releases.ledger import (
     AsyncLedger,
+    AtomicLedger,
     Book,
     BytesLedger,
     CheckedLedger,
@@ -55,13 +56,19 @@ class Site:
     def nodes(self) -> list[Node]:
         return list(self.cluster.nodes.values())
 
-    def machine(self, release: str, node_id: int) -> Ledger:
-        if self.style != "sqlite":
+    def machine(self, release: str, node_id: int, **attributes: Any) -> Ledger:
+        machine = self._create(release, node_id)
+        vars(machine).update(attributes)
+        return machine
+
+    def _create(self, release: str, node_id: int) -> Ledger:
+        if self.style not in ("sqlite", "atomic"):
             kinds = {"digest": CheckedLedger, "no digest": AsyncLedger, "bytes": BytesLedger}
             return kinds[self.style](release)
         if node_id not in self._databases:
             self._databases[node_id] = sqlite3.connect(":memory:")
-        return StoredLedger(release, self._databases[node_id])
+        kind = StoredLedger if self.style == "sqlite" else AtomicLedger
+        return kind(release, self._databases[node_id])
 
     def close(self) -> None:
         for database in self._databases.values():
@@ -90,15 +97,17 @@ class Site:
             self._writer.cancel()
             await asyncio.wait([self._writer])
 
-    async def write(self, kind: Any = None, amount: int = 0) -> bool:
-        """Book an amount. Return True if `apply` has answered."""
-        key = f"k{next(self._numbers)}"
+    async def write(
+        self, kind: Any = None, amount: int = 0, *, prefix: str = "k", caller: Any = None
+    ) -> bool:
+        """Book an amount. Return True if the entry has a result, or is rejected by the log."""
+        key = f"{prefix}{next(self._numbers)}"
         amount = amount or self.random.randint(2, 100)
         kind = kind or self.random.choice(self.kinds)
         entry = json.dumps([key, amount]).encode() if self.style == "bytes" else kind(key, amount)
         try:
-            result: Any = await self.client.propose(entry)
-        except RejectEntry:
+            result: Any = await (caller or self.client).propose(entry)
+        except (RejectEntry, ApplyFailed):
             result = None
         except RaftifyError as error:
             self.last_error = error
@@ -115,16 +124,18 @@ class Site:
         elif node.running:
             await node.stop()
 
-    def start(self, node: Node, release: str = "") -> None:
+    def start(self, node: Node, release: str = "", **attributes: Any) -> None:
         """Start `node`, by default with the release that it had."""
         release = release or node.machine.release
-        self.cluster.make_machine = lambda: self.machine(release, node.id)
+        self.cluster.make_machine = lambda: self.machine(release, node.id, **attributes)
         node.start()
 
-    async def restart(self, node: Node, release: str = "", *, crash: bool = False) -> bool:
+    async def restart(
+        self, node: Node, release: str = "", *, crash: bool = False, **attributes: Any
+    ) -> bool:
         """Return True if the node becomes ready, as Kubernetes asks."""
         await self.stop(node, crash=crash)
-        self.start(node, release)
+        self.start(node, release, **attributes)
         return await self.becomes_ready(node)
 
     async def becomes_ready(self, node: Node, seconds: float = 8) -> bool:
@@ -135,9 +146,11 @@ class Site:
                 return True
         return False
 
-    async def roll(self, release: str, nodes: Iterable[Node] | None = None) -> None:
+    async def roll(
+        self, release: str, nodes: Iterable[Node] | None = None, **attributes: Any
+    ) -> None:
         for node in self.nodes if nodes is None else nodes:
-            assert await self.restart(node, release), node.runtime.state.pause
+            assert await self.restart(node, release, **attributes), node.runtime.state.pause
 
     async def reach_version(self, version: int) -> None:
         await self.cluster.until(lambda: set(self.versions()) == {version})

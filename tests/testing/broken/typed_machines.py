@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from raftify import RejectEntry
 from raftify.testing import StateMachineSuite
 from tests.support.typed_counter import Add, GetTotal, Reset, Total, TypedCounter
 
@@ -122,10 +123,40 @@ class SuppressesAnError(Batched):
         return super().apply(entry)
 
 
+class DividesByAnAmount(Batched):
+    caught_by = "test_extreme_values_raise_only_reject_entry"
+
+    def apply(self, entry: Add | Reset) -> Total | None:
+        self.share = 1 / entry.amount if isinstance(entry, Add) else 0
+        return super().apply(entry)
+
+
+class RejectsLargeTotalsTooLate(Batched):
+    caught_by = "test_extreme_values_raise_only_reject_entry"
+
+    def apply(self, entry: Add | Reset) -> Total | None:
+        result = super().apply(entry)
+        if self.total >= 2**64:
+            raise RejectEntry("too large")
+        return result
+
+
+class CommitsEachEntry(Batched):
+    """Like sqlite3 for a savepoint outside of a transaction."""
+
+    caught_by = "test_an_interrupted_block_keeps_the_state_and_its_index_together"
+
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        yield
+        self.stored_index = self.entry_index
+
+
 CORRECT: list[type[Batched]] = [Batched, NeedsNoEventLoop, AwaitedBatches]
 BROKEN: list[type[Batched]] = [
     ReturnsANumber, AnswersWithANumber, ReadsOnlyCommittedData, NeedsAnEntryInEachBlock,
-    StoresItsIndexTooEarly, SuppressesAnError,
+    StoresItsIndexTooEarly, SuppressesAnError, DividesByAnAmount, RejectsLargeTotalsTooLate,
+    CommitsEachEntry,
 ]  # fmt: skip
 
 
