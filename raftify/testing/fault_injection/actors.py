@@ -344,7 +344,7 @@ class FinalChecks(Actor):
         await client.close()
         index = await context.cluster.converge()
         for node in members:
-            if node.leads and (last := node.raft.metrics().last_index) > index:
+            while node.leads and (last := node.raft.metrics().last_index) > index:
                 # An internal entry, such as `CompareStates`, is not committed yet.
                 await node.applied(last)
                 index = await context.cluster.converge()
