@@ -30,7 +30,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -45,7 +45,7 @@ from raftify.errors import (
     StateMachineError,
 )
 from raftify.errors.tracebacks import place_of
-from raftify.node.apply.applier import Applier, state_command
+from raftify.node.apply.applier import Applier, state_command, state_machine_payload
 from raftify.node.apply.condition import UNLESS_COPIED, RejectedEntry, describe_pause
 from raftify.node.apply.releases import append_command
 from raftify.node.context import NodeContext
@@ -61,6 +61,8 @@ from raftify.wire.report import RunningState
 
 #: Seconds after which a member without a decision pauses, and the leader asks again.
 _DECISION_SECONDS: Final = 1.0
+#: The entries after a `SetRelease` are read up to this size. More of them include proposals.
+_SWITCH_BYTES: Final = 1 << 20
 _NO_ANSWER: Final = EntryReport(ApplyOutcome.UNKNOWN, 0)
 _FOLLOWER_ADVICE: Final = (
     f"The leader decides about that entry. {UNLESS_COPIED}, or the leader reports the same "
@@ -104,7 +106,8 @@ class FailedEntries:
         self._context.logger.error("%s: %s", state.label, error, exc_info=cause)
         place = place_of(cause)
         text = f"`{error.operation}` has raised {type(cause).__name__}{place and f' at {place}'}"
-        self._condition.failures[entry.index] = text
+        if entry.index not in self._condition.rejected:  # it can be rejected during the batch
+            self._condition.failures[entry.index] = text
         self._condition.failure_time = asyncio.get_running_loop().time()
         state.apply_failures += 1
         warning = (
@@ -129,7 +132,13 @@ class FailedEntries:
             with suppress(RaftifyError):
                 await state.wait_until(has_ended, timeout=_DECISION_SECONDS, what="the decision")
 
-    def on_appended(self, entries: Iterable[Entry]) -> None:
+    def on_appended(self, entries: Sequence[Entry]) -> None:
+        """Record that this follower has appended `entries`, or has replaced others by them."""
+        history = self._history
+        history.applied_at_most = min(history.applied_at_most, entries[0].index - 1)
+        self.expect_rejections(entries)
+
+    def expect_rejections(self, entries: Iterable[Entry]) -> None:
         """Stop before each entry that one of `entries` rejects, until that rejection is committed.
 
         The core delivers committed entries in pages, so the rejection can come a page too late.
@@ -307,20 +316,34 @@ class FailedEntries:
         if not doubts:
             return
         text = f"A member may have applied it, because {' and '.join(doubts)}"
-        # All members had one release at `SetRelease`. One of them may have seen that later.
-        is_own_switch = self._switch == (index, SetRelease(self._state.release))
-        limit = STILL_MIXED if is_own_switch else index
+        limit = STILL_MIXED if self._is_unused_switch(index) else index
         if any(each.mixed_until >= limit for each in reports.values()):
             raise Rejected(
                 f"{text}, and the members have had different releases since. Start all members, "
                 "and give one a release that can apply the entry: usually the previous one, or a "
                 "corrected one"
             )
-        if not is_forced:
+        # A member that has stored the entry knows the release of that leader, so a majority does.
+        voters = membership.conf_state.voters
+        silent = [i for i in voters if reports.get(i, _NO_ANSWER) == _NO_ANSWER]
+        if not is_forced or 2 * len(silent) >= len(voters):
             raise Rejected(
                 f"{text}. Start all members. If their code has changed, return to the previous "
                 f"code. Otherwise run `raftify-cli reject ADDR {index}`"
             )
+
+    def _is_unused_switch(self, index: int) -> bool:
+        """Return True for a `SetRelease` to this release, if no proposal follows it in the log.
+
+        All members had that release at this entry, although some have noted it later. And no caller
+        has a result that depends on the switch.
+        """
+        if self._switch != (index, SetRelease(self._state.release)):
+            return False
+        end = self._state.conf_applied_index + 1
+        entries = self._context.storage.entries(index, end, _SWITCH_BYTES)
+        is_complete = len(entries) == end - index
+        return is_complete and all(state_machine_payload(entry) is None for entry in entries)
 
     def before_send(self, messages: Iterable[Message]) -> None:
         """Record the entries in `messages`, and remove each commit index that must not be told.

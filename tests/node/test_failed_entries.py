@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftify import ApplyFailed, Rejected
+from raftify import ApplyFailed, RaftifyError, Rejected
 from raftify.core.types import Entry
 from raftify.errors import SnapshotTemporarilyUnavailable, StateMachineError, StorageError
 from raftify.wire.problem import ProblemKind
@@ -243,6 +243,36 @@ async def test_an_exception_at_the_end_of_a_block_fails_its_entry(site: Site) ->
     assert all([*node.machine.rows()] == ["a", "b"] for node in site.nodes)
 
 
+@at_site()
+async def test_a_block_fails_after_an_atomic_apply(site: Site) -> None:
+    class Atomic(WithDeferredCheck):
+        has_atomic_apply = True
+
+        def apply(self, entry: Book) -> Any:
+            if entry == BAD:
+                raise KeyError
+            return super().apply(entry)
+
+    site.cluster.make_machine = lambda: Atomic("old")
+    (node,) = await site.cluster.start(1)
+    calls = map(node.raft.propose, [Book("deferred", 5), BAD, Book("b", 5)])
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    assert [type(each) for each in results] == [ApplyFailed, ApplyFailed, list]
+
+
+@at_site(state_check_interval=60)
+async def test_replaced_entries_of_a_crashed_leader_cause_no_doubt(site: Site) -> None:
+    old, *_ = await begin(site)
+    site.cluster.network.isolate(old.name)
+    with pytest.raises(RaftifyError):
+        await old.raft.propose_many([Book("lost", 5)] * 30, timeout=3)
+    old.crash(power_lost=False)
+    site.cluster.heal()
+    site.start(old)
+    await site.cluster.converge()
+    await fail(site)
+
+
 @styles
 @at_site()
 async def test_a_fault_of_the_machine_stops_the_node_and_rejects_nothing(
@@ -420,6 +450,44 @@ async def test_the_operator_cannot_reject_after_a_dead_member_had_another_releas
     assert "cli reject" not in leader.runtime.state.pause
     with pytest.raises(Rejected, match="different releases"):
         await site.client.admin.reject_failed_entry(failed_index(leader))
+
+
+@at_site()
+async def test_the_operator_cannot_reject_while_the_witness_of_a_release_is_silent(
+    site: Site,
+) -> None:
+    upgraded, witness, absent = await begin(site)
+    await absent.stop()
+    await site.roll("declared", [upgraded], fails=never)
+    await site.client.admin.transfer_leader(upgraded.id)
+    await upgraded.raft.propose(BAD)
+    await asyncio.sleep(1)
+    upgraded.crash()
+    site.start(absent)
+    while await paused_leader(site) is not absent:
+        await witness.stop()
+        site.start(witness)
+    await witness.stop()
+    with pytest.raises(Rejected):
+        await absent.raft.admin.reject_failed_entry(failed_index(absent))
+
+
+@at_site()
+async def test_a_member_fails_after_the_rejection(site: Site) -> None:
+    leader, _, slow = await begin(site)
+    writing = asyncio.create_task(site.write(amount=5, prefix="bad"))
+    site.cluster.network.cut(slow.name, leader.name)
+    await site.cluster.until(lambda: bool(failed_index(leader)))
+    index = failed_index(leader)
+    await asyncio.sleep(0.3)
+    slow.crash(power_lost=False)
+    site.cluster.heal()
+    await writing
+    await site.client.admin.reject_failed_entry(index)
+    slow.apply_latency = 2
+    site.start(slow)
+    await site.cluster.until(lambda: slow.runtime.state.apply_failures > 0)
+    assert not failed_index(slow)
 
 
 @at_site()
@@ -624,6 +692,35 @@ async def test_migrate_fails_on_one_member(site: Site) -> None:
     await site.assert_exact()
 
 
+async def crash_all_in_migrate(site: Site) -> int:
+    """Return the index of a failed `SetRelease`, at which the members have paused."""
+    *others, last = nodes = site.nodes
+    await site.roll("declared", others, broken_version=2)
+    await last.stop()
+    site.start(last, "declared", broken_version=2)
+    await site.cluster.until(lambda: any(map(failed_index, nodes)))
+    for node in nodes:
+        node.crash(power_lost=False)
+    for node in nodes:
+        site.start(node, broken_version=2)
+    return failed_index(await paused_leader(site))
+
+
+@at_site(invariants=False)
+async def test_the_operator_cannot_reject_a_switch_after_which_a_member_has_led(site: Site) -> None:
+    corrected, *_ = await begin(site)
+    index = await crash_all_in_migrate(site)
+    await corrected.stop()
+    site.start(corrected, "skipping")
+    await site.cluster.until(lambda: corrected.leads)
+    assert await site.write()
+    corrected.crash()
+    site.start(corrected, "declared", broken_version=2)
+    await asyncio.sleep(10)
+    with pytest.raises(Rejected, match="different releases"):
+        await site.client.admin.reject_failed_entry(index)
+
+
 @pytest.mark.parametrize("third_release", ["declared", "old"])
 @styles
 @at_site()
@@ -632,16 +729,7 @@ async def test_the_power_fails_during_a_failing_migrate(
 ) -> None:
     """An old release pauses at the switch, and continues after its rejection."""
     nodes = await begin(site)
-    await site.roll("declared", nodes[:2], broken_version=2)
-    await nodes[2].stop()
-    site.start(nodes[2], "declared", broken_version=2)
-    await site.cluster.until(lambda: any(map(failed_index, nodes)))
-    index = max(map(failed_index, nodes))
-    for node in nodes:
-        node.crash(power_lost=False)
-    for node in nodes:
-        site.start(node, broken_version=2)
-    await paused_leader(site)
+    index = await crash_all_in_migrate(site)
     if third_release == "old":
         nodes[2].crash(power_lost=False)
         await paused_leader(site)
