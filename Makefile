@@ -94,8 +94,11 @@ else
 	$(RUN) tests.robustness.simulation $(KIND) --first $(FIRST_SEED) --seeds $(SEEDS) $(ARGS)
 endif
 
+IN_SQLITE = --sqlite --sizes 3 --cycles 10 --only "kill,disk full,power cut of all"
+
 chaos: $(VENV)/.integration ## inject faults into real processes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(ARGS)
+	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(IN_SQLITE) $(ARGS)
 
 mutants: $(VENV)/.integration ## check that the tests and seeds find each deliberate fault
 	$(RUN) scripts.mutation.run $(ARGS)
@@ -149,6 +152,7 @@ check-chaos: $(VENV)/.integration ## faults of processes, network and disks, wit
 
 check-power: $(VENV)/.integration ## power cuts, with five nodes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) --sizes 5 --only power,flipped $(ARGS)
+	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(IN_SQLITE) $(ARGS)
 
 check-files: $(VENV)/.test ## killed writers and damaged files of the log
 	$(RUN) tests.storage.soak --first $(FIRST_SEED) --seeds 3 $(ARGS)

@@ -7,24 +7,15 @@ stores also count the applied entries, because the driver checks that number.
 from __future__ import annotations
 
 import itertools
-import json
-import sqlite3
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from benchmarks.load import KEYS, PAYLOAD
 from benchmarks.node import create_node
 from benchmarks.process import Setup, run_process, serve, state_of
-from raftify import AbstractLogEntry, AbstractStateMachine, create_client
+from raftify import AbstractLogEntry, DataclassStateMachine, SqliteStateMachine, create_client
 
 _VALUE = "v" * len(PAYLOAD)
-_TABLES = """
-CREATE TABLE items (key TEXT PRIMARY KEY, value TEXT NOT NULL);
-CREATE TABLE applied (entry_index INTEGER);
-INSERT INTO applied VALUES (0);
-"""
 _SET = "INSERT INTO items VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 
 
@@ -34,62 +25,31 @@ class SetCommand(AbstractLogEntry[str]):
     value: str
 
 
-class HashStore(AbstractStateMachine):
+@dataclass
+class HashStore(DataclassStateMachine):
     """The store of the README."""
 
     entry_type = SetCommand
-
-    def __init__(self) -> None:
-        self.applied = 0
-        self.values: dict[str, str] = {}
+    applied: int = 0
+    values: dict[str, str] = field(default_factory=dict)
 
     async def apply(self, entry: SetCommand) -> str:
         self.applied += 1
         self.values[entry.key] = entry.value
         return entry.value
 
-    async def snapshot(self) -> bytes:
-        return json.dumps([self.applied, self.values]).encode()
 
-    async def restore(self, data: bytes) -> None:
-        self.applied, self.values = json.loads(data)
-
-
-class SqliteStore(AbstractStateMachine):
-    """The same store in a new file, with the settings of examples/sqlite_counters.py."""
+class SqliteStore(SqliteStateMachine):
+    """The same store in SQLite. Its counter is only in memory, because no node restarts."""
 
     entry_type = SetCommand
-
-    def __init__(self, path: str) -> None:
-        self.applied = 0
-        self._database = sqlite3.connect(path, check_same_thread=False)
-        self._database.execute("PRAGMA journal_mode = WAL")
-        self._database.execute("PRAGMA synchronous = NORMAL")
-        self._database.executescript(_TABLES)
-
-    @contextmanager
-    def batch(self) -> Iterator[None]:
-        with self._database:
-            yield
-            self._database.execute("UPDATE applied SET entry_index = ?", (self.entry_index,))
+    schema = "CREATE TABLE items (key TEXT PRIMARY KEY, value TEXT NOT NULL)"
+    applied = 0
 
     def apply(self, entry: SetCommand) -> str:
         self.applied += 1
-        self._database.execute(_SET, (entry.key, entry.value))
+        self.db.execute(_SET, (entry.key, entry.value))
         return entry.value
-
-    def applied_index(self) -> int:
-        return int(self._database.execute("SELECT entry_index FROM applied").fetchone()[0])
-
-    def snapshot(self) -> bytes:
-        items = self._database.execute("SELECT key, value FROM items").fetchall()
-        return json.dumps([self.applied, items]).encode()
-
-    def restore(self, data: bytes) -> None:
-        self.applied, items = json.loads(data)
-        with self.batch():
-            self._database.execute("DELETE FROM items")
-            self._database.executemany(_SET, items)
 
 
 async def run_node(setup: Setup) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from examples.support.children import serve_commands
 from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, run_node
-from raftify import AbstractLogEntry, AbstractStateMachine, Config, Raft
+from raftify import AbstractLogEntry, Config, DataclassStateMachine, Raft
 
 #: With a tick of 50 ms, a new leader is elected 0.5 to 1 s after the failure of the old one.
 TICK_SECONDS = 0.05
@@ -20,23 +19,16 @@ class Write(AbstractLogEntry[int]):
     id: str
 
 
-class WriteCounter(AbstractStateMachine):
+@dataclass
+class WriteCounter(DataclassStateMachine):
     """Counts how often each write was applied, to detect lost and repeated writes."""
 
     entry_type = Write
-
-    def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
+    counts: dict[str, int] = field(default_factory=dict)
 
     async def apply(self, entry: Write) -> int:
         self.counts[entry.id] = self.counts.get(entry.id, 0) + 1
         return self.counts[entry.id]
-
-    def snapshot(self) -> bytes:
-        return json.dumps(self.counts).encode()
-
-    def restore(self, data: bytes) -> None:
-        self.counts = json.loads(data)
 
 
 async def run(raft_addr: str, cluster: str, log_dir: str) -> None:

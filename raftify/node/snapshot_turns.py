@@ -46,6 +46,7 @@ from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
 from raftify.node.leader_client import LeaderClient
 from raftify.node.leader_transfer import LeaderTransfer
+from raftify.node.snapshot_limits import SnapshotLimits
 
 #: Seconds between two requests for a turn, and between two renewals of a turn.
 _ASK_INTERVAL: Final = 0.5
@@ -76,7 +77,8 @@ class SnapshotTurns:
         self._leader_transfer = leader_transfer
         self._timeout = config.request_timeout
         self._max_turn = config.snapshot_timeout
-        self._keep_entries = config.snapshot_keep_entries
+        self._config = config
+        self._storage = context.storage
         self._election_timeout = config.election_timeout
         #: The entries that each dependent follower lacked at the last snapshot of this leader.
         self._lags: dict[int, int] = {}
@@ -245,6 +247,7 @@ class SnapshotTurns:
         On a slow link, heartbeats wait behind the data, and the follower seems inactive. So the
         state of its progress counts instead, which becomes PROBE when the connection fails.
         """
+        kept = SnapshotLimits.of(self._config, self._storage.latest_snapshot()).keep_entries
         before, self._lags = self._lags, {}
         since, self._lags_time = self._lags_time, asyncio.get_running_loop().time()
         for node_id, progress in self._raw.status().progress.items():
@@ -254,7 +257,7 @@ class SnapshotTurns:
             # Only the leader keeps the entries after that snapshot. A follower that does not come
             # closer would pause the writes forever.
             has_received = self._activity.snapshot_ends.get(node_id, since) > since
-            is_closer = lag > self._keep_entries and (has_received or lag < before.get(node_id, 0))
+            is_closer = lag > kept and (has_received or lag < before.get(node_id, 0))
             is_catching_up = progress.state is ProgressState.REPLICATE and is_closer
             if node_id in self._copiers or is_receiving or is_catching_up:
                 self._lags[node_id] = lag

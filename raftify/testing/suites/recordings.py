@@ -58,7 +58,7 @@ class Recording:
 
         Args:
             restored: the state that the new release restores from `last_snapshot`.
-            compares_classes: False if a later version explains other entry classes.
+            compares_classes: False if other entry classes need no new version.
         """
         for before, after in zip(self.steps, new.steps, strict=True):
             entry = f"the entry {before.entry.decode('latin-1'):.200}"

@@ -2,7 +2,8 @@
 
 The program starts clusters of three and five nodes. Each node is a process with LMDB and gRPC.
 Clients write and read continuously while one fault follows the other. Last, a cluster
-gets power cuts and flipped bits, which need root and /dev/fuse. See docs/internals/testing.md.
+gets power cuts and flipped bits, which need root and /dev/fuse. With `--sqlite`, the state is in a
+`SqliteStateMachine`. See docs/internals/testing.md.
 
 The exit code is 1 if the test has failed, and 2 if this system cannot run it.
 """
@@ -61,6 +62,7 @@ async def run_faults(
         directory.mkdir()
         say(f"{size} nodes; {network.kind}; {volume.kind}")
         run = ChaosRun(size, network, volume, directory, seed=arguments.seed, say=say)
+        run.in_sqlite = arguments.sqlite
         results.append(await run.run(kills, arguments.only))
         if results[-1].wrong:
             break
@@ -79,6 +81,7 @@ def parse() -> argparse.Namespace:
         default=1,
         help="how often each power cut and flipped bits occur, with the first size",
     )
+    parser.add_argument("--sqlite", action="store_true", help="keep the state in SQLite")
     parser.add_argument("--network", choices=["auto", "namespaces", "proxy"], default="auto")
     parser.add_argument("--only", default="", help="comma-separated parts of fault names")
     parser.add_argument(
@@ -105,6 +108,7 @@ async def run_all(arguments: argparse.Namespace, work: Path, *, namespaces: bool
         directory.mkdir()
         say(f"{size} nodes; power cuts and flipped bits")
         run = PowerRun(size, directory, seed=arguments.seed, say=say)
+        run.in_sqlite = arguments.sqlite
         results.append(await run.run(arguments.power_rounds, arguments.only))
     return results
 

@@ -73,6 +73,8 @@ class Cluster:
     directory: Path
     children: Children
     machines: dict[str, Machine] = field(default_factory=dict)
+    #: The nodes run a `SqliteStateMachine`.
+    in_sqlite: bool = False
     _machine_count: int = 0
 
     async def form(self, size: int) -> None:
@@ -143,6 +145,7 @@ class Cluster:
             "--log-dir", str(machine.log_dir),
             "--settings", json.dumps({**SETTINGS, **settings}),
             "--routes", json.dumps(self.network.routes(machine.name)),
+            *["--sqlite"] * self.in_sqlite,
         ]  # fmt: skip
         others = [m for m in self.running() if m is not machine]
         if machine.node_id == 0 and others:

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from raftify.errors import NodeRemoved, OutcomeUnknown, PeerUnreachable, Rejected, StorageError
+from raftify.errors import (
+    NodeRemoved,
+    OutcomeUnknown,
+    PeerUnreachable,
+    Rejected,
+    StateMachineError,
+    StorageError,
+)
 
 #: The disk or the LMDB map failed, or the node was removed. The node stopped as designed.
 DISK_FAILED = 1
@@ -22,4 +29,5 @@ def exit_code(error: Exception) -> int:
     if isinstance(error, NotJoined):
         is_external = isinstance(error.__cause__, Rejected | OutcomeUnknown | PeerUnreachable)
         return NOT_JOINED if is_external else INTERNAL_ERROR
-    return DISK_FAILED if isinstance(error, StorageError | NodeRemoved) else INTERNAL_ERROR
+    cause = error.__cause__ if isinstance(error, StateMachineError) else error
+    return DISK_FAILED if isinstance(cause, StorageError | NodeRemoved) else INTERNAL_ERROR

@@ -25,7 +25,7 @@ from raftify.errors import RaftifyError
 from raftify.storage.lmdb.storage import LmdbStorage
 from tests.robustness.chaos.exit_codes import NotJoined, exit_code
 from tests.robustness.chaos.node_parts import RoutedTransport, StallingStorage
-from tests.robustness.chaos.state_machine import Registers
+from tests.robustness.chaos.state_machine import AnyRegisters, create_registers
 
 logger = logging.getLogger("node")
 #: Timeout for requesting an id, and again for joining. Both together are shorter than the timeout
@@ -55,7 +55,7 @@ class Commands:
     """The commands that the parent process can send."""
 
     def __init__(
-        self, raft: Raft[Registers], storage: StallingStorage, transport: RoutedTransport
+        self, raft: Raft[AnyRegisters], storage: StallingStorage, transport: RoutedTransport
     ) -> None:
         self._raft = raft
         self._storage = storage
@@ -84,13 +84,13 @@ class Commands:
     async def get(self, key: str, timeout: float) -> str | None:
         """Return the value of a key by a linearizable read; None if it does not exist."""
         await self._raft.read_index(timeout=timeout)
-        return self._raft.state_machine().values.get(key)
+        return self._raft.state_machine().get(key)
 
     async def propose(self, entry: str, timeout: float) -> str:
         return (await self._raft.propose(entry.encode(), timeout=timeout)).decode()
 
     async def dump(self) -> dict[str, Any]:
-        return self._raft.state_machine().dump()
+        return self._raft.state_machine().summary()
 
     async def stall(self, stalled: bool) -> None:
         if stalled:
@@ -133,7 +133,14 @@ async def run(arguments: argparse.Namespace) -> None:
     node_id = ticket.reserved_id if ticket else identity.node_id if identity else 1
     transport = RoutedTransport(address, config, logger, routes)
     with patch("raftify.api.raft.create_transport", return_value=transport):
-        raft = Raft.bootstrap(node_id, address, storage, Registers(), config, logger)
+        raft = Raft.bootstrap(
+            node_id,
+            address,
+            storage,
+            create_registers(arguments.log_dir, in_sqlite=arguments.sqlite),
+            config,
+            logger,
+        )
     running = asyncio.create_task(raft.run())
     if ticket is not None:
         try:
@@ -159,6 +166,7 @@ def main() -> int:
     parser.add_argument("--raft-addr", required=True)
     parser.add_argument("--log-dir", required=True)
     parser.add_argument("--peer-addr")
+    parser.add_argument("--sqlite", action="store_true", help="keep the state in SQLite")
     parser.add_argument("--settings", default="{}", help="of the Config, as JSON")
     parser.add_argument(
         "--routes", default="{}", help="addresses to connect to instead of others, as JSON"

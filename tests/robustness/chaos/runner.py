@@ -95,6 +95,9 @@ def plan(kills: int, source: random.Random, *, can_freeze: bool, only: str) -> l
 class ChaosRun:
     """Starts a cluster of `size` nodes, runs all faults, and checks the results."""
 
+    #: See `Cluster.in_sqlite`.
+    in_sqlite = False
+
     def __init__(
         self,
         size: int,
@@ -126,6 +129,7 @@ class ChaosRun:
         try:
             async with Children() as children:
                 cluster = await self._create_cluster(children)
+                cluster.in_sqlite = self.in_sqlite
                 try:
                     await self._run_on(cluster, names)
                 except* (ChildFailed, NotRecovered) as errors:

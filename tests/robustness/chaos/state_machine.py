@@ -1,12 +1,14 @@
-"""A key-value state machine that counts how often each write of each client was applied."""
+"""Key-value state machines that count how often each write of each client was applied."""
 
 from __future__ import annotations
 
 import base64
 import hashlib
 import json
+from pathlib import Path
 from typing import Any
 
+from raftify import SqliteStateMachine
 from raftify.state_machine import AbstractStateMachine
 
 #: Maximum value of a counter. Any value above 1 is already an error.
@@ -46,8 +48,47 @@ class Registers(AbstractStateMachine):
         self.values, times = json.loads(data)
         self.times = {c: bytearray(base64.b64decode(text)) for c, text in times.items()}
 
-    def dump(self) -> dict[str, Any]:
+    def get(self, key: str) -> str | None:
+        return self.values.get(key)
+
+    def summary(self) -> dict[str, Any]:
         """Return a digest of the state, and how often each write was applied."""
         times = {client: base64.b64encode(t).decode() for client, t in self.times.items()}
         state = json.dumps([self.values, times], sort_keys=True)
         return {"digest": hashlib.sha256(state.encode()).hexdigest(), "times": times}
+
+
+class StoredRegisters(SqliteStateMachine):
+    """The same in SQLite. `writes` has no key, so it shows an entry that is applied twice."""
+
+    schema = "CREATE TABLE registers (key PRIMARY KEY, value); CREATE TABLE writes (client, number)"
+
+    def apply(self, data: bytes) -> bytes:
+        kind, client, number, key, value, *rest = json.loads(data)
+        if client:
+            self.db.execute("SAVEPOINT counting")
+            self.db.execute("INSERT INTO writes VALUES (?, ?)", (client, number))
+            self.db.execute("RELEASE counting")
+        if kind == "cas" and self.get(key) != rest[0]:
+            return b"false"
+        self.db.execute("REPLACE INTO registers VALUES (?, ?)", (key, value))
+        return b"true"
+
+    def get(self, key: str) -> str | None:
+        rows = self.db.execute("SELECT value FROM registers WHERE key = ?", (key,)).fetchall()
+        return rows[0][0] if rows else None
+
+    def summary(self) -> dict[str, Any]:
+        assert self.db.execute("PRAGMA quick_check").fetchall() == [("ok",)]
+        copy = Registers()
+        copy.values = dict(self.db.execute("SELECT * FROM registers"))
+        for client, number in self.db.execute("SELECT * FROM writes"):
+            copy._count(client, number)
+        return copy.summary()
+
+
+AnyRegisters = Registers | StoredRegisters
+
+
+def create_registers(data_dir: str, *, in_sqlite: bool) -> AnyRegisters:
+    return StoredRegisters(Path(data_dir, "state.sqlite")) if in_sqlite else Registers()

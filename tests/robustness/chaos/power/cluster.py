@@ -123,6 +123,7 @@ class PowerCluster(Cluster):
             "--cluster", *(m.address for m in self.machines.values()),
             "--data-dir", str(machine.log_dir),
             "--settings", json.dumps({**_SETTINGS, **settings}),
+            *["--sqlite"] * self.in_sqlite,
             log=self.directory / f"{machine.name}.txt",
             under=self.network.prefix(machine.name),
         )  # fmt: skip

@@ -191,7 +191,8 @@ def flip_bit(directory: Path, random: Random) -> str:
     """
     files = [path for path in sorted(directory.rglob("*")) if path.is_file()]
     # LMDB initializes its "-lock" files at each start.
-    path = random.choice([p for p in files if p.stat().st_size and not p.name.endswith("-lock")])
+    files = [path for path in files if path.stat().st_size and not path.name.endswith("-lock")]
+    path = random.choice([p for p in files if ".sqlite" not in p.name])  # SQLite has no checksums
     before = path.stat()
     data = path.read_bytes()
     starts = range(0, len(data), PAGE_BYTES)

@@ -18,13 +18,13 @@ from examples.support.children import Handler, serve_commands
 from raftify import Raft, new_event_loop
 from tests.robustness.chaos.exit_codes import exit_code
 from tests.robustness.chaos.node import make_config
-from tests.robustness.chaos.state_machine import Registers
+from tests.robustness.chaos.state_machine import AnyRegisters, create_registers
 
 
 class Commands:
     """The commands that the parent process can send."""
 
-    def __init__(self, raft: Raft[Registers]) -> None:
+    def __init__(self, raft: Raft[AnyRegisters]) -> None:
         self._raft = raft
         self._was_ready = False
 
@@ -46,15 +46,15 @@ class Commands:
     async def get(self, key: str, timeout: float) -> str | None:
         """Return the value of a key by a linearizable read; None if it does not exist."""
         await self._raft.read_index(timeout=timeout)
-        return self._raft.state_machine().values.get(key)
+        return self._raft.state_machine().get(key)
 
     async def propose(self, entry: str, timeout: float) -> str:
         return (await self._raft.propose(_padded(entry).encode(), timeout=timeout)).decode()
 
     async def dump(self) -> dict[str, Any]:
-        """Return `Registers.dump` after all committed entries."""
+        """Return `Registers.summary` after all committed entries."""
         await self._raft.read_index()
-        return self._raft.state_machine().dump()
+        return self._raft.state_machine().summary()
 
     async def snapshot(self) -> None:
         await self._raft.admin.make_snapshot()
@@ -79,7 +79,7 @@ def _padded(entry: str) -> str:
 
 async def run(arguments: argparse.Namespace) -> None:
     async with Raft.open(
-        Registers(),
+        create_registers(arguments.data_dir, in_sqlite=arguments.sqlite),
         address=arguments.address,
         cluster=arguments.cluster,
         data_dir=arguments.data_dir,
@@ -93,6 +93,7 @@ def main() -> int:
     parser.add_argument("--address", required=True)
     parser.add_argument("--cluster", nargs="+", required=True)
     parser.add_argument("--data-dir", required=True)
+    parser.add_argument("--sqlite", action="store_true", help="keep the state in SQLite")
     parser.add_argument("--settings", default="{}", help="of the Config, as JSON")
     arguments = parser.parse_args()
     # Print a traceback if a C library crashes the interpreter.

@@ -1,0 +1,13 @@
+"""Base classes for the usual states. They own the snapshot and the digest.
+
+They use only what a base class of a program could use. The files, in the order of reading:
+
+    dataclass.py            `DataclassStateMachine`, for a state in memory
+    dataclass_classes.py    the classes of such a state, and the parts of each value
+    dataclass_snapshot.py   its snapshot
+    dataclass_text.py       its text, for the digest
+    sqlite.py               `SqliteStateMachine`, for a state on the disk
+    sqlite_connection.py    a connection that refuses what could differ between members
+    sqlite_file.py          its database file, and the copies of that
+    sqlite_text.py          its text, for the digest
+"""

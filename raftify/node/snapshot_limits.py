@@ -1,0 +1,45 @@
+"""SnapshotLimits: when a node takes a snapshot, and how much of the log it keeps after that.
+
+A snapshot copies the whole state. With a fixed limit, a state of 1 GB would be copied after each
+few MB of entries, and a follower that lacks a few MB would receive all of it. So by default, the
+log grows as large as the latest snapshot, and a quarter of that stays (thesis section 5.1.2). An
+entry counts as at least 1 KiB, because its replay takes time also if it is small.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import NamedTuple
+
+from raftify.config import Config
+from raftify.core.types import Snapshot
+from raftify.wire.records import SnapshotDescriptor
+
+
+class SnapshotLimits(NamedTuple):
+    """The four settings of `Config` with these names after `snapshot_`, without None."""
+
+    entries: int
+    bytes: int
+    keep_entries: int
+    keep_bytes: int
+
+    @classmethod
+    def of(cls, config: Config, latest: Snapshot) -> SnapshotLimits:
+        """Return the limits after the snapshot `latest`. A value in `config` stays exact."""
+        size = _file_size(latest.data)
+
+        def limit(setting: int | None, least: int, divisor: int) -> int:
+            return max(least, size // divisor) if setting is None else setting
+
+        return cls(
+            entries=limit(config.snapshot_entries, 100_000, 1024),
+            bytes=limit(config.snapshot_bytes, 256 << 20, 1),
+            keep_entries=limit(config.snapshot_keep_entries, 10_000, 4 * 1024),
+            keep_bytes=limit(config.snapshot_keep_bytes, 256 << 20, 4),
+        )
+
+
+@lru_cache(maxsize=16)  # the node asks after each batch of entries
+def _file_size(descriptor: bytes) -> int:
+    return SnapshotDescriptor.decode(descriptor).size_bytes
