@@ -642,6 +642,7 @@ async def test_a_voter_with_a_negative_priority_leads_only_if_no_other_can(
         third.crash()
         first.disk_latency = 0.2
         await cluster.leader()
+        await cluster.until(lambda: small.runtime.context.health.is_suspect(first.id))
         await small.raft.admin.transfer_leader(small.id)
         await asyncio.sleep(12)
         assert leader_id(cluster) == small.id
