@@ -11,3 +11,17 @@ They use only what a base class of a program could use. The files, in the order 
     sqlite_file.py          its database file, and the copies of that
     sqlite_text.py          its text, for the digest
 """
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, TypeGuard
+
+if TYPE_CHECKING:
+    from raftify.machines.sqlite import SqliteStateMachine
+
+
+def is_in_sqlite(machine: object) -> TypeGuard[SqliteStateMachine]:
+    """Like `isinstance`, without an import of sqlite3, which some builds of Python lack."""
+    module = sys.modules.get("raftify.machines.sqlite")
+    return module is not None and isinstance(machine, module.SqliteStateMachine)

@@ -32,8 +32,8 @@ async def test_the_server_exits_when_its_node_fails(tmp_path: Path) -> None:
         await read_until(process, STARTED)
         await client.propose(b"a", timeout=30)
         with pytest.raises(RaftifyError):
-            await client.propose(b"poison")
-        await read_until(process, "ValueError: this entry cannot be applied")
+            await client.propose(b"broken disk")
+        await read_until(process, "StorageError: the disk is broken")
         assert await process.wait() == 1
 
 

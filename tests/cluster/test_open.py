@@ -143,12 +143,12 @@ async def test_a_failed_node_interrupts_the_block(tmp_path: Path) -> None:
         async with node as raft:
             await raft.ready(timeout=60)
             with suppress(OutcomeUnknown):
-                await raft.propose(b"poison")
+                await raft.propose(b"broken disk")
             await asyncio.Event().wait()
             reached_end = True
 
     async with asyncio.timeout(60):
-        with pytest.raises(StateMachineError, match="apply of Tally raised ValueError"):
+        with pytest.raises(StateMachineError, match="apply of Tally raised StorageError"):
             await run()
     assert not reached_end
     task = asyncio.current_task()

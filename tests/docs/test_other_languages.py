@@ -59,7 +59,7 @@ async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
 
 def test_the_table_has_the_statuses_of_the_errors() -> None:
     rows = re.findall(r"(?m)^\| (`.*`) \| `([A-Z_]+)` \|", SECTION)
-    assert len(rows) == 7
+    assert len(rows) == 8
     for kinds, status in rows:
         for kind in re.findall(r"\w+", kinds):
             assert status_of(getattr(errors, kind)("")).name == status

@@ -23,7 +23,7 @@ def test_the_status_shows_whether_the_request_had_an_effect(kind: type[RaftifyEr
     """Only errors with an unknown outcome have the status 504."""
     status = http_status(kind("message"))
     assert (status is HTTPStatus.GATEWAY_TIMEOUT) == issubclass(kind, OutcomeUnknown)
-    if issubclass(kind, errors.QueryFailed):
+    if issubclass(kind, errors.QueryFailed | errors.ApplyFailed):
         assert status is HTTPStatus.INTERNAL_SERVER_ERROR
     elif issubclass(kind, Rejected):
         assert status in {

@@ -22,6 +22,8 @@ from raftify import (
     SqliteStateMachine,
     create_client,
 )
+from raftify.errors import StateMachineError
+from raftify.storage.records.directory import set_aside_log
 from raftify.testing import StateMachineSuite
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.cli_process import CliProcess
@@ -318,3 +320,19 @@ async def test_serve_keeps_the_database_in_the_data_directory(tmp_path: Path) ->
             await client.propose(Deposit("ann", 5))
     with closing(sqlite3.connect(tmp_path / "state.sqlite")) as db:
         assert db.execute("SELECT * FROM deposits").fetchall() == [("ann", 5)]
+
+
+@pytest.mark.real
+async def test_the_database_moves_with_its_log_and_refuses_another(tmp_path: Path) -> None:
+    async def deposit(database: Path, data_dir: Path, count: int) -> int:
+        with closing(SqlBank(database)) as bank:
+            async with Raft.open(bank, address=me, cluster=me, data_dir=data_dir) as raft:
+                return (await raft.propose_many([Deposit("ann", 1)] * count))[-1]
+
+    me, short, long = free_address(), tmp_path / "short", tmp_path / "long"
+    await deposit(short / "state.sqlite", short, 1)
+    await deposit(long / "state.sqlite", long, 50)
+    with pytest.raises(StateMachineError, match="another log"):
+        await deposit(short / "state.sqlite", long, 1)
+    set_aside_log(long)
+    assert [path.parent.name for path in long.rglob("state.sqlite")] == ["old-1"]

@@ -98,7 +98,7 @@ SHARED = Account()
 STRUCTURES: list[Any] = [
     Account(1), Savings(1.5), [{1: SHARED}, {"a": [SHARED]}], [SHARED.items, SHARED],
     {"b": 1, "a": 2}, {1: 0, "1": 0, (1, 2): 0, Key(3): 0, date(2030, 1, 1): 0, None: 0},
-    defaultdict(list, a=[1]), defaultdict(Account), Counter(a=0, b=-1), deque([1, 2], 2),
+    Counter(a=0, b=-1), deque([1, 2], 2),
     OrderedDict(b=1, a=2), Doubling(1), Box[int](1), {1}, frozenset({(2,)}),
 ]  # fmt: skip
 
@@ -113,7 +113,7 @@ def is_same(a: Any, b: Any, pairs: dict[int, int]) -> bool:
         pairs |= {id(a): id(b), -id(b): id(a)}
     if is_dataclass(a):
         return all(is_same(getattr(a, f.name), getattr(b, f.name), pairs) for f in fields(a))
-    if any(getattr(a, name, 0) != getattr(b, name, 0) for name in ("maxlen", "default_factory")):
+    if getattr(a, "maxlen", 0) != getattr(b, "maxlen", 0):
         return False
     if isinstance(a, dict):
         return is_same((*a.items(),), (*b.items(),), pairs)
@@ -145,7 +145,7 @@ def random_value(random: Random, made: list[Any], depth: int) -> Any:
     keys = [random.choice([key, Key(key), (key, 1)]) for key in random.choices(SCALARS, k=4)]
     items = dict(zip(keys, parts, strict=False))
     values = [
-        parts, tuple(parts), {*keys}, frozenset(keys), items, defaultdict(set, items),
+        parts, tuple(parts), {*keys}, frozenset(keys), items,
         deque(parts, 5), OrderedDict(items), Counter(keys), Account(len(parts), parts),
         Savings(0.5, parts), Box(parts), Key(tuple(parts)),
     ]  # fmt: skip
@@ -163,7 +163,7 @@ def test_the_snapshot_and_the_digest_of_an_earlier_release_of_raftify() -> None:
         Path(__file__).with_name("data").joinpath("dataclass-1.jsonl").read_bytes()
     )
     assert is_same(machine, Holder([SCALARS, STRUCTURES]), {})
-    assert crc32(machine.digest()) == 1413789140
+    assert crc32(machine.digest()) == 2771148238
 
 
 def with_attribute() -> Account:
@@ -181,7 +181,7 @@ def with_cycle() -> Account:
 @pytest.mark.parametrize(
     "value",
     [
-        with_cycle(), with_attribute(), Stranger(), Path("a"), defaultdict(lambda: 1), Point(1),
+        with_cycle(), with_attribute(), Stranger(), Path("a"), defaultdict(int), Point(1),
         type("Subclass", (dict,), {})(), bytearray(),
     ],
     ids=lambda value: type(value).__name__,
@@ -240,6 +240,9 @@ def release() -> Iterator[Release]:
     [
         "MACHINE\n paths: list[Path] = field(default_factory=list)",
         "MACHINE\n seen = set()",
+        "MACHINE\n ids = iter(range(9))",
+        "@dataclass\nclass Stats:\n count: int = 0\nMACHINE\n stats = Stats()",
+        "MACHINE\n sums: dict[str, int] = field(default_factory=lambda: defaultdict(int))",
         "MACHINE\n machine_version: int = 2",
         "MACHINE\n def __post_init__(self): self.cache = {}",
         "MACHINE\n a: 'Missing' = None",
@@ -262,6 +265,10 @@ def test_the_first_snapshot_refuses_the_class(release: Release, text: str) -> No
         "MACHINE\n local_attributes = ['x']\n LIMITS = {}\n def __post_init__(self): self.x = id",
         "MACHINE\n local_attributes = ['path']\n path: Path = Path()",
         "@dataclass\nclass N:\n nodes: list['N']\nMACHINE\n root: N | Sequence[int] = ()",
+        (
+            "import abc\nclass S(abc.ABC):\n f = abc.abstractmethod(lambda _: 0)\n"
+            "@dataclass(frozen=True)\nclass Dot(S):\n f = 1\nMACHINE\n shape: S = Dot()"
+        ),
         "class C(enum.Enum):\n RED = 1\nMACHINE\n color: Literal['a', C.RED] = C.RED",
     ],
 )
@@ -311,11 +318,6 @@ def moved(source: Any, kind: Any) -> Any:
         ("#A", " d: dict = field(default_factory=lambda: {2: 0, 1: 0})", "a.d.clear()"),
         ("#A", "@dataclass\nclass B(A): pass", "bank.table[1] = B(1)"),
         ("#Bank", " log: list[A] = field(default_factory=list)", "bank.log.append(a)"),
-        (
-            "#Bank",
-            " d: dict[int, Options] = field(default_factory=lambda: defaultdict(Options))",
-            "bank.d[1]",
-        ),
         (" OPEN = 1", " NEW = 1\n OPEN = 2", "a.state = State.NEW"),
     ],
 )

@@ -61,7 +61,7 @@ def fill(machine: Sql, rows: int) -> None:
 
 REFUSED: list[Step] = [
     "COMMIT", "END", "ROLLBACK", "BEGIN IMMEDIATE", use_with,
-    lambda db: db.commit(), lambda db: db.rollback(), lambda db: db.executescript("SELECT 1"),
+    lambda db: db.commit(), lambda db: db.rollback(), lambda db: db.executescript("BEGIN; END"),
     lambda db: db.cursor().executescript("SELECT 1"), lambda db: db.deserialize(b"x"),
     lambda db: setattr(db, "isolation_level", None),
     "SELECT random()", "SELECT RandomBlob(2)", "SELECT CURRENT_TIME", "SELECT total_changes()",
@@ -81,6 +81,7 @@ REFUSED: list[Step] = [
     "INSERT INTO t VALUES (9, 'one')", "INSERT OR ROLLBACK INTO t VALUES (9, 'one')",
     swallow("INSERT OR ROLLBACK INTO t VALUES (9, 'one')"), "INSERT INTO child VALUES (77)",
     "INSERT INTO t VALUES ('text', 1)", f"INSERT INTO t VALUES ({LAST}, 'last')",
+    lambda db: db.executemany("INSERT INTO t (id) VALUES (?)", [(LAST,), (None,)]),
     lambda db: db.execute("SELECT ?", (2**63,)), "SELECT zeroblob(2000000000)",
 ]  # fmt: skip
 
@@ -112,6 +113,7 @@ ALLOWED: list[tuple[Step, ...]] = [
     ("INSERT INTO f VALUES ('b c')", "SELECT rowid, a FROM f('b') ORDER BY rowid"),
     ("CREATE VIRTUAL TABLE r USING rtree(id, a, b)", "INSERT INTO r VALUES (1, 2, 3)"),
     ("INSERT INTO r VALUES (2, 2, 3)", "SELECT * FROM r", "DROP TABLE r"),
+    (lambda db: db.executescript("CREATE TABLE x (a DEFAULT ';'); DROP TABLE x -- end").rowcount,),
     ("SELECT value FROM json_each('[1]')",),
     ("CREATE TABLE a (id INTEGER PRIMARY KEY AUTOINCREMENT, raftify)",),
     ("INSERT INTO a DEFAULT VALUES",),
@@ -157,6 +159,31 @@ def test_a_mistake_in_the_sql_is_no_rejection() -> None:
     """Another version of SQLite could run the statement."""
     with pytest.raises(sqlite3.OperationalError, match="no such function"):
         Sql().run(swallow("SELECT random()"), "SELECT of_a_later_version()")
+
+
+def test_no_input_looks_like_a_fault_of_the_machine() -> None:
+    machine = Sql()
+    fill(machine, 2)
+    with pytest.raises(sqlite3.OperationalError, match="in progress"):
+        machine.run("SAVEPOINT a", lambda db: db.execute("DELETE FROM t RETURNING v"), "RELEASE a")
+    with pytest.raises(MemoryError):
+        machine.run(lambda _: "x" * 2**62)
+    machine.run("INSERT INTO stamped VALUES ('a', 0, 0)", lambda db: db.blobopen("stamped", "v", 1))
+
+
+def test_apply_can_call_itself_within_one_transaction() -> None:
+    machine = Sql()
+    with pytest.raises(RejectEntry):
+        machine.run(lambda _: machine.apply(("DELETE FROM t",)), "SELECT random()")
+    assert machine.run(lambda _: machine.apply(("SELECT v FROM t",))) == [("one",)]
+
+
+def test_two_nodes_cannot_share_a_file(tmp_path: Path) -> None:
+    first, second = Sql(tmp_path / "db"), Sql(tmp_path / "db")
+    second.applied_index()
+    first.run("SELECT 1")
+    with pytest.raises(StorageError, match="its own file"):
+        second.run("SELECT 1")
 
 
 def test_only_apply_can_write() -> None:
@@ -390,6 +417,20 @@ def test_a_failed_step_undoes_all_steps(last_step: str) -> None:
     assert (machine.dump(), machine.applied_index()) == (Shop().dump(), 5)
     with pytest.raises(RejectEntry, match="FOREIGN KEY"):
         machine.run("INSERT INTO children VALUES (2)")
+
+
+def test_a_migration_keeps_the_setting_of_the_program() -> None:
+    class Unchecked(RebuiltShop):
+        def configure(self, db: sqlite3.Connection) -> None:
+            db.execute("PRAGMA foreign_keys = OFF")
+
+    assert Unchecked().run("DELETE FROM parents", "SELECT * FROM children") == [(1,)]
+
+
+def test_the_new_tables_of_a_later_release_are_refused(tmp_path: Path) -> None:
+    RebuiltShop(tmp_path / "db").applied_index()
+    with pytest.raises(ConfigError, match="a later release"):
+        Shop(tmp_path / "db").applied_index()
 
 
 def test_the_snapshot_and_the_digest_of_an_earlier_release_of_raftify() -> None:

@@ -179,9 +179,8 @@ async def test_the_leader_takes_a_requested_snapshot_itself(cluster: SimulatedCl
     await cluster.converge()
     follower = next(node for node in cluster.running() if node is not leader)
     before = follower.raft.metrics()
-    parts = follower.runtime.context
-    await follower.call(lambda _: parts.loop_executor.call(lambda raw: raw.request_snapshot(), 1))
-    await cluster.until(lambda: follower.raft.metrics().snapshot > before.snapshot)
+    await follower.call(lambda _: follower.runtime.api.copy_state(leader.id, timeout=60))
+    assert follower.raft.metrics().snapshot > before.snapshot
     assert follower.raft.metrics().term == before.term
 
 

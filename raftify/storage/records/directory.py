@@ -302,9 +302,10 @@ def _check_not_restoring(path: Path) -> None:
 def set_aside_log(path: Path) -> None:
     """Move the log of the directory `path` and its snapshots to a new subdirectory `old-N`.
 
-    The next start creates a new log. Nothing is deleted. This also works if `path` is a mount
-    point. After a crash at any step, the database is in one of the two places. Repeating the call
-    or opening the directory then moves the remaining files.
+    The files `state.*` of a state machine move, too. The next start creates a new log. Nothing is
+    deleted. This also works if `path` is a mount point. After a crash at any step, the database is
+    in one of the two places. Repeating the call or opening the directory then moves the remaining
+    files.
 
     Raises:
         StorageLocked: the log is open. Close its storage first.
@@ -316,6 +317,9 @@ def set_aside_log(path: Path) -> None:
             if (path / name).exists():
                 target = _next_subdirectory(path)
                 target.mkdir(DIRECTORY_MODE)
+                # The state first, because a log can restore it. Its index belongs to that log.
+                for file in sorted(path.glob("state.*")):
+                    file.rename(target / file.name)
                 (path / name).rename(target / name)
                 sync_directory(target)
         _set_aside_snapshots(path)

@@ -84,7 +84,7 @@ def explain_change(path: Path, change: str, version: int, machine: AbstractState
     following = version + 1
     lines = f"""
     if self.cluster_version < {following}:
-        ...  # the old code, in `apply`, `snapshot`, `restore` or `digest`
+        ...  # the old code, in `apply`, `migrate`, `snapshot`, `restore` or `digest`
     else:
         ...  # the new code
 """

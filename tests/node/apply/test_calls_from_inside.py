@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftify.api.raft import Raft
-from raftify.errors import QueryFailed, StateMachineError
+from raftify.errors import ApplyFailed, QueryFailed, StateMachineError
 from tests.support.local_cluster import make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
@@ -109,12 +109,13 @@ async def propose_one(machine: CallsItsNode | CallsFromThread, directory: Path) 
 
 
 @pytest.mark.parametrize("kind", [CallsItsNode, CallsFromThread])
-async def test_apply_that_calls_its_node_stops_the_node_with_the_reason(
-    tmp_path: Path, kind: type[CallsItsNode | CallsFromThread]
+async def test_apply_that_calls_its_node_fails_and_logs_the_reason(
+    tmp_path: Path, kind: type[CallsItsNode | CallsFromThread], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Before, it waited for itself until a timeout."""
-    with pytest.raises(StateMachineError, match="`apply` of the state machine called its own node"):
+    with pytest.raises(ApplyFailed):
         await propose_one(kind(), tmp_path)
+    assert "`apply` of the state machine called its own node" in caplog.text
 
 
 async def test_a_task_that_apply_started_may_call_the_node_later(tmp_path: Path) -> None:

@@ -52,14 +52,14 @@ async def test_a_follower_catches_up_after_its_disk_was_stalled(
     """Bug 60: messages in flight during the stall must not block replication to the follower."""
     leader = await cluster.leader()
     slow = next(node for node in cluster.running() if node is not leader)
-    slow.disk_latency = 30.0
+    slow.stall()
     for i in range(20):
         assert len(await write(leader, f"a{i}-")) == 50
         await asyncio.sleep(1.5)
-    slow.disk_latency = 0.001
+    slow.unstall()
     began = cluster.now
     await cluster.wait_applied()
-    assert cluster.now - began < 35
+    assert cluster.now - began < 5
     assert leader.raft.is_leader()
     assert tally(slow).order == tally(leader).order
 

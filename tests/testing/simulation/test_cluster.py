@@ -221,7 +221,7 @@ def test_an_error_of_the_state_machine_stops_its_node() -> None:
         await cluster.start(1)
         (node,) = cluster.nodes.values()
         with suppress(RaftifyError):
-            await node.raft.propose(b"poison")
+            await node.raft.propose(b"broken disk")
         await node.ended()
         assert isinstance(node.failure, StateMachineError)
 
