@@ -179,7 +179,7 @@ class ProfileParser(argparse.ArgumentParser):
             return False
         rest = args[at + 1 :]
         following = rest[self._first_positional(rest) :]
-        is_list = self._get_positional_actions()[1].nargs != "?"
+        is_list = self._get_positional_actions()[1].nargs in ("+", "*")
         if following:
             is_separated = "--" in rest[: len(rest) - len(following)]
             if is_separated or not is_list:

@@ -18,8 +18,8 @@ from tests.support.syntax import tree_of
 
 PACKAGE = TOP / "raftify"
 #: Values for the placeholders whose type the parser checks.
-PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1", "MEMBER": "2"} | dict.fromkeys(
-    ["ID", "INDEX", "N", "SECONDS"], "1"
+PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1"} | dict.fromkeys(
+    ["ID", "INDEX", "MEMBER", "N", "SECONDS"], "1"
 )
 CODE = re.compile(r"`([^`\n]+)`")
 PATH = re.compile(r"[a-z_/]+(\.py|/)")
