@@ -91,11 +91,14 @@ class StateCopies:
     async def copy_state(self, leader_id: int, *, timeout: float) -> None:
         """See `NodeApi.copy_state`."""
         state, deadline = self._state, Deadline(timeout)
+        if leader_id == state.node_id:
+            with self._turns.waited_for_by(leader_id):
+                return
         await state.wait_until(
             lambda: not self._copying, timeout=timeout, what="the end of another copy"
         )
         await state.wait_until(
-            lambda: state.leader_id == leader_id != state.node_id,
+            lambda: state.leader_id == leader_id,
             timeout=min(deadline.remaining(), self._context.config.request_timeout),
             what=f"contact with {label_of(state.membership, leader_id)} as the leader",
         )

@@ -473,21 +473,14 @@ async def test_the_operator_cannot_reject_while_the_witness_of_a_release_is_sile
 
 
 @at_site()
-async def test_a_member_fails_after_the_rejection(site: Site) -> None:
-    leader, _, slow = await begin(site)
-    writing = asyncio.create_task(site.write(amount=5, prefix="bad"))
-    site.cluster.network.cut(slow.name, leader.name)
-    await site.cluster.until(lambda: bool(failed_index(leader)))
-    index = failed_index(leader)
-    await asyncio.sleep(0.3)
-    slow.crash(power_lost=False)
-    site.cluster.heal()
-    await writing
-    await site.client.admin.reject_failed_entry(index)
-    slow.apply_latency = 2
-    site.start(slow)
-    await site.cluster.until(lambda: slow.runtime.state.apply_failures > 0)
-    assert not failed_index(slow)
+async def test_a_failure_after_its_rejection_is_no_obstacle(site: Site) -> None:
+    """The rejection can be committed while the batch with its entry runs."""
+    (node,) = await begin(site, 1)
+    await fail(site)
+    (index,) = node.runtime._runner.condition.rejected
+    late = StateMachineError("late", index=index, operation="apply")
+    node.runtime._failed_entries.on_failed(Entry(index=index), late)
+    assert await site.write()
 
 
 @at_site()
