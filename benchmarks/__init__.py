@@ -2,6 +2,7 @@
 
 peers/       the comparison with other systems
 pauses/      the pauses of the writes after a fault, and the duration of a start
+snapshots.py the cost of snapshots with a million keys
 systems/     the programs of the other systems
 node.py      a node that counts entries
 stores.py    a node and a client of a key-value store, in memory or in SQLite

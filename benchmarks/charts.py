@@ -65,7 +65,7 @@ class Panel:
 
 def draw_lines(path: Path, panels: Sequence[Panel]) -> None:
     """Draw the panels side by side, with the same logarithmic scale."""
-    figure = Figure(figsize=(_WIDTH_INCHES, 6.6))
+    figure = Figure(figsize=(_WIDTH_INCHES, 4.8))
     (row,) = figure.subplots(1, len(panels), sharey=True, squeeze=False)
     for axes, panel in zip(row, panels, strict=True):
         _draw_panel(axes, panel)
@@ -87,21 +87,21 @@ def _draw_panel(axes: Axes, panel: Panel) -> None:
     axes.legend(loc="upper left", bbox_to_anchor=(0, -0.16))
 
 
-def draw_bars(path: Path, title: str, note: str, times: Mapping[str, Sequence[float]]) -> None:
-    """Draw a bar for the median milliseconds of each system, and name their range."""
-    figure = Figure(figsize=(_WIDTH_INCHES, 1.5 + 0.38 * len(times)))
-    axes = figure.subplots()
-    for system, samples in times.items():
-        middle = median(samples)
-        bar = axes.barh(system, middle, height=0.62, color=_color(system))
-        label = f"{middle:,.0f} ms ({min(samples):,.0f} to {max(samples):,.0f})"
-        axes.bar_label(bar, [label], padding=6, weight="bold")
-    axes.invert_yaxis()
-    axes.margins(x=0.65)
-    axes.set_xticks([])
-    axes.tick_params(length=0, pad=8)
-    axes.spines["bottom"].set_visible(False)
-    figure.suptitle(title, x=0.01, ha="left", weight="bold")
+def draw_bars(path: Path, note: str, panels: Mapping[str, Mapping[str, Sequence[float]]]) -> None:
+    """Draw a panel for each title, with a bar for the median milliseconds of each system."""
+    rows = max(map(len, panels.values()))
+    figure = Figure(figsize=(_WIDTH_INCHES, 1.2 + 0.36 * rows))
+    (row,) = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)
+    for axes, (title, times) in zip(row, panels.items(), strict=True):
+        for system, samples in times.items():
+            bar = axes.barh(system, median(samples), height=0.62, color=_color(system))
+            axes.bar_label(bar, [f"{median(samples):,.0f} ms"], padding=6, weight="bold")
+        axes.set_title(title)
+        axes.margins(x=0.45)
+        axes.set_xticks([])
+        axes.tick_params(length=0, pad=8)
+        axes.spines["bottom"].set_visible(False)
+    row[0].invert_yaxis()
     figure.supxlabel(note, x=0.01, ha="left", size=10)
     _save(figure, path)
 

@@ -1,13 +1,16 @@
 """A node or a client of a key-value store with typed entries.
 
-`benchmarks.process` has the protocol. The argument "sqlite" selects the store in SQLite. Both
+`benchmarks.process` has the protocol. The argument "sqlite" selects the store in SQLite, and "busy"
+adds other work to the event loop. Both
 stores also count the applied entries, because the driver checks that number.
 """
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import sys
+import time
 from dataclasses import dataclass, field
 
 from benchmarks.load import KEYS, PAYLOAD
@@ -23,6 +26,7 @@ _SET = "INSERT INTO items VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = 
 class SetCommand(AbstractLogEntry[str]):
     key: str
     value: str
+    ttl: int = 0  # a later release adds such fields
 
 
 @dataclass
@@ -52,6 +56,12 @@ class SqliteStore(SqliteStateMachine):
         return entry.value
 
 
+def _keep_busy() -> None:
+    """Block each iteration of the event loop for 1 ms, as a web server with requests would."""
+    time.sleep(0.001)
+    asyncio.get_running_loop().call_soon(_keep_busy)
+
+
 async def run_node(setup: Setup) -> None:
     async def state() -> dict[str, object]:
         return state_of(raft, store.applied)
@@ -59,6 +69,8 @@ async def run_node(setup: Setup) -> None:
     store = SqliteStore(f"{setup.directory}.sqlite") if "sqlite" in sys.argv else HashStore()
     keys = itertools.cycle(KEYS)
     async with create_node(setup, store) as raft:
+        if "busy" in sys.argv:
+            _keep_busy()
         await serve(lambda _: raft.propose(SetCommand(next(keys), _VALUE)), state)
 
 

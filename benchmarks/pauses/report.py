@@ -23,6 +23,7 @@ _COLUMNS = {
     ("kill", "node"): "Killed leader",
     ("kill", "client"): "The same, for a client",
     ("freeze", "node"): "Frozen leader",
+    ("freeze", "client"): "The same, for a client",
     ("restart", "node"): "Restart of all nodes",
     ("new", "node"): "New cluster",
 }
@@ -83,17 +84,22 @@ class Report:
         return markdown.table(lines, text_columns=1)
 
     def draw(self, folder: Path) -> None:
-        """Write the chart of the event "kill" into `folder`, if that event was measured."""
-        if pauses := self._pauses("kill", "node"):
-            kills = min(map(len, pauses.values()))
-            title = "Pause of the writes after the leader's process is killed"
+        """Write the chart into `folder`, if one of its events was measured."""
+        titles = {
+            "kill": "The leader's process is killed",
+            "freeze": "The leader's machine is lost",
+        }
+        panels = {
+            text: found for event, text in titles.items() if (found := self._pauses(event, "node"))
+        }
+        if panels:
+            count = min(len(samples) for panel in panels.values() for samples in panel.values())
             note = (
-                f"Median and range of {kills} kills; {self.settings['nodes']} nodes on one machine."
-                " etcd 3.7, hashicorp/raft 1.8.\n"
-                "Short timers are a tenth of the defaults. If the leader's machine stops answering,"
-                "\nraftify also waits for an election timeout: 1 to 2 s by default."
+                f"Pause of the writes, median of {count}; {self.settings['nodes']} nodes on one "
+                "machine. etcd 3.7, hashicorp/raft 1.8.\n"
+                "A frozen process stands for a lost machine. Short timers: a tenth of the default."
             )
-            charts.draw_bars(folder / "pauses.svg", title, note, pauses)
+            charts.draw_bars(folder / "pauses.svg", note, panels)
 
     def exit_on_objections(self) -> None:
         if self.objections:

@@ -2,9 +2,10 @@
 
 The parts are:
 
-  fast      `raft.propose` beside other Raft libraries, and `raft.read`
+  fast      `raft.propose` beside other Raft libraries, also on a follower, and `raft.read`
   alone     a library that would disturb the others in the part fast
   slow      `raft.propose` with 1 ms added to each flush
+  busy      `raft.propose` with 1 ms of other work in each iteration of the event loops
   clients   `RaftServiceClient.propose` beside etcd with its clients
 """
 
@@ -13,6 +14,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from benchmarks.driver import RESULTS
 from benchmarks.peers import report
@@ -23,18 +25,26 @@ from benchmarks.systems.catalog import LIBRARIES, System
 from examples.support.children import TOP
 
 
-def parts_with(libraries: Sequence[System]) -> Parts:
-    on_slow_disk = {s.title: s for s in libraries if not s.skips_slow_disk}
-    clients = {
-        s.title: s for s in (catalog.SERVICE, catalog.ETCD_WITH_PYTHON, catalog.ETCD_WITH_GO)
-    }
+def parts_with(libraries: Sequence[System], checkout: Path | None = None) -> Parts:
+    """Return the parts. With `checkout`, each row of raftify gets a second one."""
+
+    def rows(*systems: System) -> dict[str, System]:
+        own = [each for each in systems if each.title.startswith("raftify,")]
+        others = [catalog.from_checkout(each, checkout) for each in own] if checkout else []
+        return {each.title: each for each in (*systems, *others)}
+
+    clients = rows(catalog.SERVICE, catalog.ETCD_WITH_PYTHON, catalog.ETCD_WITH_GO)
     return {
         "fast": [
-            Load(report.WRITE, "write", {s.title: s for s in libraries if not s.runs_alone}),
-            Load(report.READ, "read", {catalog.COUNTER.title: catalog.COUNTER}),
+            Load(report.WRITE, "write", rows(*(s for s in libraries if not s.runs_alone))),
+            Load(report.FOLLOWER_WRITE, "write", rows(catalog.TYPED), is_on_follower=True),
+            Load(report.READ, "read", rows(catalog.COUNTER)),
         ],
-        "alone": [Load(report.WRITE, "write", {s.title: s for s in libraries if s.runs_alone})],
-        "slow": [Load(report.SLOW_WRITE, "write", on_slow_disk)],
+        "alone": [Load(report.WRITE, "write", rows(*(s for s in libraries if s.runs_alone)))],
+        "slow": [
+            Load(report.SLOW_WRITE, "write", rows(*(s for s in libraries if not s.skips_slow_disk)))
+        ],
+        "busy": [Load(report.BUSY_WRITE, "write", rows(catalog.BUSY))],
         "clients": [Load(report.CLIENT_WRITE, "write", clients)],
     }
 
@@ -64,7 +74,7 @@ def parse_arguments() -> argparse.Namespace:
     )  # fmt: skip
     add(
         "--checkout", type=absolute, metavar="DIR",
-        help="also measure the writes of DIR/raftify in the parts fast and slow",
+        help="also measure DIR/raftify",
     )  # fmt: skip
     arguments = parser.parse_args()
     if arguments.rounds < 1 or not 0 < arguments.seconds <= 10:
@@ -77,12 +87,10 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> int:
     arguments = parse_arguments()
     libraries = [system for name in arguments.systems for system in LIBRARIES[name]]
-    if arguments.checkout:
-        libraries.append(catalog.from_checkout(arguments.checkout))
     results = PagesReport({})
     if arguments.checkout or arguments.systems != list(LIBRARIES):
         results.objections.append("the pages need a run without --systems and --checkout")
-    return run(parts_with(libraries), arguments, results)
+    return run(parts_with(libraries, arguments.checkout), arguments, results)
 
 
 if __name__ == "__main__":

@@ -36,6 +36,7 @@ class Load:
     title: str
     command: str
     rows: Mapping[str, System]
+    is_on_follower: bool = False
 
 
 #: The loads of each part, by its name. Only the systems of the first load are started.
@@ -66,6 +67,8 @@ async def compare(
             for row, system in rows:
                 if system in running and in_flight <= system.max_in_flight:
                     cluster, source = running[system]
+                    if load.is_on_follower:
+                        source = next(each for each in cluster.nodes.values() if each is not source)
                     seconds = system.round_factor * arguments.seconds
                     values = await cluster.measure(source, load.command, in_flight, seconds)
                     samples.append(Sample(load.title, row, in_flight, values))

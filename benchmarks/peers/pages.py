@@ -12,18 +12,22 @@ from pathlib import Path
 from benchmarks import charts, markdown
 from benchmarks.driver import P50, RATE
 from benchmarks.load import IN_FLIGHT
-from benchmarks.peers.report import CLIENT_WRITE, WRITE, Report, format_number
+from benchmarks.peers.report import CLIENT_WRITE, SLOW_WRITE, WRITE, Report, format_number
 from benchmarks.systems import catalog
 from benchmarks.systems.catalog import LIBRARIES, System
 
-#: The rows of the README. With several systems, each cell has their highest rate, because the best
-#: settings depend on the load.
+#: The rows of the README, and the lines of the charts. With several systems, each cell has their
+#: highest rate, because the best settings depend on the load.
 _SELECTION: dict[str, dict[str, list[System]]] = {
     WRITE: {
-        "raftify, typed store": [catalog.TYPED],
+        "raftify, dataclasses": [catalog.TYPED],
         "raftify, SQLite": [catalog.SQLITE],
         "hashicorp/raft, best settings": LIBRARIES["hashicorp"],
         "PySyncObj, best settings, not synced": LIBRARIES["pysyncobj"],
+    },
+    SLOW_WRITE: {
+        "raftify, dataclasses": [catalog.TYPED],
+        "hashicorp/raft, best settings": LIBRARIES["hashicorp"],
     },
     CLIENT_WRITE: {
         "raftify, Python client": [catalog.SERVICE],
@@ -41,14 +45,23 @@ class PagesReport(Report):
         blocks = super().blocks()
         return blocks | {"all_rates": blocks["rates"], "rates": self._selection()}
 
+    def _best(self, load: str, name: str) -> dict[str, dict[int, float]]:
+        """Return the selected lines of a load. Each value is that of the fastest variant."""
+        rates, values = self.medians(load, RATE), self.medians(load, name)
+        lines: dict[str, dict[int, float]] = {}
+        for title, systems in _SELECTION[load].items():
+            for in_flight in IN_FLIGHT:
+                found = [each.title for each in systems if in_flight in rates.get(each.title, ())]
+                if found:
+                    _, best = max((rates[each][in_flight], each) for each in found)
+                    lines.setdefault(title, {})[in_flight] = values[best][in_flight]
+        return lines
+
     def _selection(self) -> str:
         lines = [["Per second", "With", *(f"{in_flight:,} in flight" for in_flight in IN_FLIGHT)]]
-        for load, rows in _SELECTION.items():
-            rates = self.medians(load, RATE)
-            for position, (title, systems) in enumerate(rows.items()):
-                found = [rates.get(system.title, {}) for system in systems]
-                best = [max(line.get(in_flight, 0) for line in found) for in_flight in IN_FLIGHT]
-                cells = [format_number(rate) if rate else "" for rate in best]
+        for load in _SELECTION:
+            for position, (title, rates) in enumerate(self._best(load, RATE).items()):
+                cells = [format_number(rates[each]) if each in rates else "" for each in IN_FLIGHT]
                 lines.append(["" if position else load, title, *cells])
         return markdown.table(lines, text_columns=2)
 
@@ -60,7 +73,7 @@ class PagesReport(Report):
             panels = [
                 charts.Panel(title.format(place), lines)
                 for load, place in _PANELS.items()
-                if (lines := self.medians(load, name))
+                if (lines := self._best(load, name))
             ]
             if panels:
                 charts.draw_lines(folder / file, panels)

@@ -17,6 +17,8 @@ from benchmarks.peers.machine import BUILD
 #: The titles of the loads.
 WRITE = "write on the leader"
 SLOW_WRITE = "the same, slow disk"
+FOLLOWER_WRITE = "write on a follower"
+BUSY_WRITE = "write in a busy program"
 READ = "read on the leader"
 CLIENT_WRITE = "write of a client"
 #: Names of settings.
@@ -53,7 +55,7 @@ class Report:
 
     def blocks(self) -> dict[str, str]:
         """Return the generated texts by name."""
-        calls = (WRITE, SLOW_WRITE, READ, CLIENT_WRITE)
+        calls = (WRITE, SLOW_WRITE, FOLLOWER_WRITE, BUSY_WRITE, READ, CLIENT_WRITE)
         writes = (WRITE, CLIENT_WRITE)
         return {
             "rates": self._table("Per second", calls, RATE),

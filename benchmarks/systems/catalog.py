@@ -54,8 +54,9 @@ def variant(system: System, option: str, **changes: Any) -> System:
 
 
 COUNTER = System("raftify, counter")
-TYPED = System("raftify, typed store", Program((*PYTHON, "benchmarks.stores")))
+TYPED = System("raftify, dataclasses", Program((*PYTHON, "benchmarks.stores")))
 SQLITE = replace(TYPED, title="raftify, SQLite", options=("sqlite",), skips_slow_disk=True)
+BUSY = replace(TYPED, options=("busy",))
 HASHICORP = System("hashicorp/raft", folder="hashicorp")
 RUST = System(
     "raftify for Rust",
@@ -71,7 +72,7 @@ SYNCOBJ = System(
     round_factor=4,
     skips_slow_disk=True,
 )
-#: The variants of each library. The state machines of the other libraries only count entries.
+#: The variants of each library. hashicorp/raft and PySyncObj do the work of `TYPED`.
 LIBRARIES = {
     "raftify": [COUNTER, TYPED, SQLITE],
     "hashicorp": [HASHICORP, variant(HASHICORP, "large-batches")],
@@ -109,10 +110,14 @@ def command_with_checkout(directory: Path, module: str) -> tuple[str, ...]:
     return (sys.executable, "-c", start)
 
 
-def from_checkout(directory: Path) -> System:
-    """Return a system that uses the package `raftify` in `directory` with these benchmarks."""
-    program = Program(command_with_checkout(directory, "benchmarks.node"))
-    return System(f"{COUNTER.title} in {directory.name}", program)
+def from_checkout(system: System, directory: Path) -> System:
+    """Return a system of raftify that uses the package in `directory` with these benchmarks."""
+
+    def convert(command: tuple[str, ...]) -> tuple[str, ...]:
+        return command and (*command[:-3], *command_with_checkout(directory, command[-1]))
+
+    program, title = Program(convert(system.program.command)), f"{system.title} in {directory.name}"
+    return replace(system, title=title, program=program, client=convert(system.client))
 
 
 class Unavailable(Exception):

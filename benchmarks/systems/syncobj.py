@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sys
 
 from pysyncobj import SyncObj, SyncObjConf, replicated
 
+from benchmarks.load import KEYS, PAYLOAD
 from benchmarks.process import Setup, run_process, serve
 
 #: The settings for each option of the command line. The first is the fastest for single writes, and
@@ -17,14 +19,17 @@ _OPTIONS: dict[str, dict[str, object]] = {
 }
 
 
-class Counter(SyncObj):  # type: ignore[misc]  # PySyncObj has no type annotations
-    """Counts the applied entries."""
+class Store(SyncObj):  # type: ignore[misc]  # PySyncObj has no type annotations
+    """Does the work of `benchmarks.stores.HashStore`. PySyncObj encodes its calls with pickle."""
 
     writes = 0
+    values: dict[str, str]
 
     @replicated  # type: ignore[untyped-decorator]
-    def write(self, data: bytes) -> None:
+    def write(self, key: str, value: str, ttl: int = 0) -> str:
         self.writes += 1
+        self.values[key] = value
+        return value
 
 
 async def run_node(setup: Setup) -> None:
@@ -36,21 +41,26 @@ async def run_node(setup: Setup) -> None:
         logCompactionMinEntries=10**9,
         **_OPTIONS.get(sys.argv[1], {}),
     )
-    counter = Counter(address, others, config)
+    Store.values = {}  # entries can arrive during `__init__`
+    store = Store(address, others, config)
+    keys, value = itertools.cycle(KEYS), "v" * len(PAYLOAD)
     loop = asyncio.get_running_loop()
 
-    async def propose(data: bytes) -> None:
+    async def propose(_data: bytes) -> None:
         done = loop.create_future()
-        counter.write(
-            data, callback=lambda _, code: loop.call_soon_threadsafe(done.set_result, code)
+        store.write(
+            next(keys),
+            value,
+            0,
+            callback=lambda _, code: loop.call_soon_threadsafe(done.set_result, code),
         )
         if code := await done:
             raise RuntimeError(f"a write failed with FAIL_REASON {code}")
 
     async def state() -> dict[str, object]:
-        status = counter.getStatus()
+        status = store.getStatus()
         leader = status["leader"] == status["self"]
-        return {"leader": leader, "term": status["raft_term"], "writes": counter.writes}
+        return {"leader": leader, "term": status["raft_term"], "writes": store.writes}
 
     await serve(propose, state)
 
