@@ -54,7 +54,7 @@ class RaftConfig:
             node that returns can depose the leader. A node refuses False.
         min_election_tick, max_election_tick: the randomized election timeout is in
             [min_election_tick, max_election_tick). 0 means `election_tick` for the minimum, and
-            twice that for the maximum.
+            twice that for the maximum. A node narrows that default to a fifth above the minimum.
         read_only_option: how the leader confirms that it may serve reads. `LEASE_BASED` saves a
             round trip, but can return stale data. See docs/state-machines/reads.md.
         skip_bcast_commit: do not send a new commit index immediately, but with the next append or

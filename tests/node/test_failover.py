@@ -11,6 +11,7 @@ from itertools import permutations
 
 import pytest
 
+from raftify import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.support.simulation import reset_connections, simulated, start_proposal
@@ -291,3 +292,45 @@ def test_a_living_leader_keeps_its_term(schedule: Schedule, seed: int) -> None:
         assert highest_term(cluster) == term
 
     scenario()
+
+
+# -- a lost machine -------------------------------------------------------------------------
+
+
+async def lose_leaders(cluster: SimulatedCluster, count: int) -> tuple[list[float], int]:
+    """Return the pauses of a writer on a follower, and how many losses have needed more terms."""
+    pauses, splits = [], 0
+    for _ in range(count):
+        leader = await settled_leader(cluster)
+        writer, term = cluster.random.choice(followers(cluster)), highest_term(cluster)
+        await writer.raft.propose(b"before")
+        cluster.network.isolate(leader.name)
+        began = cluster.now
+        await writer.raft.session().propose(b"after", timeout=30)
+        pauses.append(cluster.now - began)
+        splits += writer.runtime.state.term > term + 1
+        cluster.heal()
+    return pauses, splits
+
+
+@simulated()
+async def test_a_lost_machine_is_replaced_in_about_one_election_timeout(
+    cluster: SimulatedCluster,
+) -> None:
+    pauses, _ = await lose_leaders(cluster, 10)
+    assert max(pauses) < 1.35
+
+
+@pytest.mark.slow
+@simulated(5)
+async def test_the_narrow_range_of_timeouts_rarely_splits_distant_voters(
+    cluster: SimulatedCluster,
+) -> None:
+    cluster.network.set_conditions(LinkConditions(delay=0.05, jitter=0.01))
+    _, splits = await lose_leaders(cluster, 100)
+    assert splits <= 15
+
+
+@simulated(1, raft_config=RaftConfig(max_election_tick=30))
+async def test_a_range_of_the_user_stays(cluster: SimulatedCluster) -> None:
+    assert (await cluster.leader()).runtime._raw.raft.max_election_timeout == 30
