@@ -71,3 +71,33 @@ async def test_a_cancelled_pump_is_not_continued() -> None:
     pump.wake()
     await settle(running)
     assert steps == []
+
+
+async def test_a_caller_that_is_cancelled_while_its_thread_ends_gets_only_that() -> None:
+    future: PromptFuture[int] = PromptFuture()
+    waiting = asyncio.ensure_future(asyncio.wait_for(future, 60))
+    await asyncio.sleep(0)
+    loop = asyncio.get_running_loop()
+    loop.call_soon(future.cancel)
+    loop.call_soon(future.finish, 7)
+    with pytest.raises(asyncio.CancelledError):
+        await waiting
+
+
+async def test_a_prompt_future_outlives_a_wait_with_a_timeout() -> None:
+    future: PromptFuture[int] = PromptFuture()
+    assert await asyncio.wait([future], timeout=0) == (set(), {future})
+    asyncio.get_running_loop().call_soon(future.finish, 7)
+    assert await future == 7
+
+
+async def test_a_cancelled_pump_cancels_the_future_that_it_awaits() -> None:
+    write: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def work() -> None:
+        await write
+
+    running = asyncio.create_task(Pump().run(work()))
+    await asyncio.sleep(0)
+    await settle(running)
+    assert write.cancelled()

@@ -270,7 +270,7 @@ async def test_replaced_entries_of_a_crashed_leader_cause_no_doubt(site: Site) -
     site.cluster.heal()
     site.start(old)
     await site.cluster.converge()
-    await fail(site)
+    await fail(site, old.raft)
 
 
 @styles

@@ -187,12 +187,12 @@ def check_rollout(kind: Kind, data: object, proposal: bytes, writer: int) -> Non
     admissions = [EntryAdmission(hint) for hint in kind.hints]
     for leader, member in [(OLD, NEW), (NEW, OLD)]:
         try:
-            entry = admissions[leader].admit(proposal, admissions[member].schemas)
+            entry, _ = admissions[leader].admit(proposal, admissions[member].schemas)
         except ValueError:
             assert uses_new_field
         else:
             assert [plain(hint.decode(entry)) for hint in kind.hints] == [expected] * 2
-    assert plain(kind.hints[NEW].decode(admissions[NEW].admit(proposal))) == expected
+    assert plain(kind.hints[NEW].decode(admissions[NEW].admit(proposal)[0])) == expected
 
 
 @settings(max_examples=200)
@@ -219,4 +219,4 @@ def test_a_value_of_another_type_is_refused_or_kept(kind: Kind, other: tuple[Kin
         data = entry.encode()
     except ConfigError:
         return
-    assert plain(entry_class.decode(EntryAdmission(entry_class).admit(data))) == plain(entry)
+    assert plain(entry_class.decode(EntryAdmission(entry_class).admit(data)[0])) == plain(entry)

@@ -1,0 +1,119 @@
+"""The callback that learns of a message or of a flush also runs the ready loop."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftify.core.types import Message, MessageType
+from raftify.errors import InvariantViolation
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.local_cluster import LocalCluster
+from tests.support.simulation import follower, simulated
+
+
+def record_sends(node: SimulatedNode) -> list[list[Message]]:
+    """Return a list that gets the append responses of each call of the transport."""
+    transport, calls = node.runtime.context.transport, []
+    send = transport.send
+
+    def record(messages: Any) -> None:
+        if found := [each for each in messages if each.msg_type is MessageType.APPEND_RESPONSE]:
+            calls.append(found)
+        send(messages)
+
+    vars(transport)["send"] = record
+    return calls
+
+
+@pytest.mark.parametrize("method", ["step", "on_persist_ready"])
+@pytest.mark.parametrize("has_own_network", [False, True])
+@simulated(0)
+async def test_an_error_of_the_core_stops_only_its_node(
+    cluster: SimulatedCluster, method: str, has_own_network: bool
+) -> None:
+    def fail(*_: object) -> None:
+        raise InvariantViolation("broken")
+
+    cluster.has_own_network = has_own_network
+    await cluster.start(3)
+    leader, broken = await cluster.leader(), await follower(cluster)
+    with pytest.MonkeyPatch.context() as patch:
+        raw, original = broken.runtime._raw, getattr(type(broken.runtime._raw), method)
+        patch.setattr(
+            type(raw), method, lambda self, *a: (fail if self is raw else original)(self, *a)
+        )
+        await leader.raft.propose(b"a")
+        with pytest.raises(InvariantViolation, match="broken"):
+            await broken.outcome()
+    await leader.raft.propose(b"b")
+
+
+@simulated()
+async def test_waiting_heartbeats_precede_the_tick_after_a_frozen_process(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, frozen = await cluster.leader(), await follower(cluster)
+    roles = set()
+    frozen.pause()
+    await asyncio.sleep(3)
+    frozen.resume()
+    for _ in range(300):
+        await asyncio.sleep(0.001)
+        roles.add(frozen.runtime.state.leader_id)
+    assert roles == {leader.id}
+
+
+@simulated()
+async def test_a_disk_that_returns_causes_few_batches_of_responses(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, slow = await cluster.leader(), await follower(cluster)
+    await cluster.converge()
+    slow.stall()
+    for _ in range(20):
+        await leader.raft.propose(b"a")
+    calls = record_sends(slow)
+    slow.unstall()
+    await cluster.converge()
+    assert sum(map(len, calls)) >= 20
+    assert len(calls) <= 3  # the running write, the waiting ones, and a heartbeat
+
+
+@simulated()
+async def test_a_transfer_succeeds_after_the_last_acknowledgement_was_lost(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, target = await cluster.leader(), await follower(cluster)
+    await cluster.converge()
+    transport = target.runtime.context.transport
+    vars(transport)["send"] = lambda _: None
+    await leader.raft.propose(b"a")
+    await asyncio.sleep(0.005)
+    del vars(transport)["send"]
+    assert await leader.raft.admin.transfer_leader(target.id) == target.id
+
+
+@simulated()
+async def test_a_voter_is_removed_during_forwarded_writes(cluster: SimulatedCluster) -> None:
+    async def write() -> None:
+        while not removing.done():
+            await writer.raft.propose(b"a")
+
+    writer, removed = (node for node in cluster.running() if not node.leads)
+    removing = asyncio.create_task(removed.leave())
+    await asyncio.gather(removing, write())
+    await writer.raft.propose(b"b")
+
+
+@pytest.mark.real
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
+async def test_a_cluster_works_with_eager_tasks(tmp_path: Path) -> None:
+    asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
+    async with LocalCluster(tmp_path) as cluster:
+        node = await cluster.join(await cluster.bootstrap())
+        assert await asyncio.gather(*(node.raft.propose(b"%d" % n) for n in range(50)))
