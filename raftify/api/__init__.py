@@ -1,4 +1,4 @@
-"""Class `Raft`, the node behind it, and the handlers of that node's calls.
+"""Class `Raft`, and the other classes that a program calls.
 
 The exported names are the classes that `Raft` and the client return. A program does not create
 their objects, and imports them only for type hints.
@@ -7,15 +7,10 @@ raft.py              `Raft`
 admin.py             `NodeAdmin`: the rare calls of `raft.admin`
 arguments.py         checks the arguments of a start, and creates the settings and the transport
 creation.py          opens the storage, and creates the node
-node.py              `RaftNode`, which creates, runs and stops all parts of a node
 join_leave.py        `join_cluster` and `leave`
 leader_tasks.py      `on_leader_change`
 wait.py              `wait` and `watch`
 monitor.py           the health and the report, for other threads
-
-client_handlers.py   the requests that this node processes itself (`NodeApi`)
-peer_handlers.py     the handshakes, messages and reports of the transport (`PeerApi`)
-authentication.py    the proofs that a caller is a member
 """
 
 from raftify.api.admin import NodeAdmin

@@ -5,6 +5,7 @@ options.py              adds a command, and the arguments that the commands shar
 profile.py              the defaults for the address and the credentials
 url_network.py          carries the calls of `--url`
 output.py               tables, JSON lines and progress reports
+logs.py                 the log of a process that raftify owns
 format.py               converts entries and snapshots to text
 
 serve.py                `serve`

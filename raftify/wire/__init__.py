@@ -3,9 +3,7 @@
     codec.py        converts the core's types and errors to protobuf and back
     framing.py      batches of messages and chunks of snapshots, with checksums
     records.py      the other data that nodes store and send
-    entry_json.py   the default encoding of a log entry that is a dataclass
-    entry_schema.py describes such a class, for the members with another release
-    entry_values.py compares a value with its copy from JSON
+    session_header.py  the header and the owner of a session's requests
     report.py       `Metrics` and `NodeReport`
     problem.py      `Problem`
     probe.py        the health probe between members

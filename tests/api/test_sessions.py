@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from raftify import Session, sessions
-from raftify.callers import REQUEST, SESSION_PREFIX
 from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.errors import (
     DeadlineExceeded,
@@ -26,6 +25,7 @@ from raftify.sessions import OPEN_ENTRY, SessionTable, WithHeader, file_header, 
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
+from raftify.wire.session_header import REQUEST, SESSION_PREFIX
 from tests.support.machines import Tally
 from tests.support.simulation import follower, simulated, tally
 

@@ -18,7 +18,7 @@ from raftify.peers import Membership, Peers
 from raftify.storage.history.backup_file import find_header
 from raftify.storage.log_state import bootstrap_state
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from tests.node.test_backups import download
+from tests.node.snapshots.test_backups import download
 from tests.support.simulation import membership, simulated, tally
 
 

@@ -57,7 +57,7 @@ async def test_a_snapshot_of_300_megabytes(
     # If the snapshot delays the heartbeats for 2 to 4 s, there is an election. Another test can
     # cause the same delay, so this one runs alone.
     settings: dict[str, Any] = {"snapshot_keep_entries": 0, "tick_interval": 0.2}
-    arguments = ("--machine", f"tests.node.large_snapshots:{machine}")
+    arguments = ("--machine", f"tests.node.snapshots.large_snapshots:{machine}")
     growth: dict[int, int] = {}
     async with ProcessCluster(tmp_path, **settings) as cluster:
         first = await cluster.add(*arguments)

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from raftify.transport.incoming.propose_server import ProposeSession
+from raftify.transport.incoming.propose_server import ProposeHandler
 from tests.transport.fakes import Machines, Running
 
 
@@ -33,4 +33,4 @@ def silent_address() -> Iterator[str]:
 @pytest.fixture
 def grown_window(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each stream the window that it has after many small results."""
-    monkeypatch.setattr(ProposeSession, "FIRST_WINDOW", ProposeSession.WINDOW)
+    monkeypatch.setattr(ProposeHandler, "FIRST_WINDOW", ProposeHandler.WINDOW)

@@ -144,7 +144,7 @@ async def test_proposals_that_a_stopping_node_has_not_read_had_no_effect(
     one: Running, remote: RemoteNode
 ) -> None:
     """One batch has all proposals. The node reads only those that fit into its window."""
-    window = propose_server.ProposeSession.FIRST_WINDOW
+    window = propose_server.ProposeHandler.FIRST_WINDOW
     held, changed = hold(one)
     futures = [remote.propose(b"x", timeout=60) for _ in range(window + 10)]
     await wait_for_held(held, changed, window)
@@ -309,7 +309,7 @@ class TestLimits:
     async def test_the_node_stops_reading_if_results_are_not_read(
         self, one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(propose_server.ProposeSession, "WINDOW", 10)
+        monkeypatch.setattr(propose_server.ProposeHandler, "WINDOW", 10)
         held, changed = hold(one)
         futures = []
         for index in range(30):

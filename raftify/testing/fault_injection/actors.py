@@ -9,7 +9,7 @@ from typing import Any
 
 from raftify.api.raft import Raft
 from raftify.client.client import RaftServiceClient
-from raftify.client.payloads import payload
+from raftify.entries.payloads import payload
 from raftify.errors import (
     ApplyFailed,
     InvariantViolation,

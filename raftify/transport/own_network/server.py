@@ -47,7 +47,7 @@ from raftify.transport.incoming.admission import (
     read_single,
 )
 from raftify.transport.incoming.limits import CallLimits
-from raftify.transport.incoming.propose_server import ProposeSession
+from raftify.transport.incoming.propose_server import ProposeHandler
 from raftify.transport.incoming.server import RaftServicer
 from raftify.transport.interface import PeerApi
 from raftify.transport.outgoing.peer_stream import PeerSender
@@ -130,7 +130,7 @@ class NetworkServer:
     async def _run_handler(self, call: _ServedCall) -> None:
         name = call.method
         context = cast("RpcContext", call)
-        if name in (MESSAGES, INSTALL_SNAPSHOT, BACKUP.name, ProposeSession.NAME):
+        if name in (MESSAGES, INSTALL_SNAPSHOT, BACKUP.name, ProposeHandler.NAME):
             await getattr(self._servicer, name)(None, context)
         elif name in RPCS:
             await self._servicer.admission(name, context)
@@ -214,7 +214,7 @@ class _ServedCall:
 
     async def read(self) -> bytes | pb.SnapshotChunk | None:
         """Return the next message of the caller, or None at the end of its stream."""
-        if self._has_read and self.method == ProposeSession.NAME:
+        if self._has_read and self.method == ProposeHandler.NAME:
             return None  # such a call has one batch, so that one step can have all its results
         self._has_read = True
         step = await self._take_step()

@@ -13,7 +13,7 @@ import pytest
 from raftify import ConfigError, MemStorage, Raft, RaftifyError
 from raftify.errors import UnsupportedCommand
 from raftify.wire.problem import ProblemKind
-from tests.node.test_backups import download
+from tests.node.snapshots.test_backups import download
 from tests.support.releases.ledger import AsyncLedger, Book, Book2, Ledger
 from tests.support.releases.site import STYLES, Site, at_site
 

@@ -8,7 +8,7 @@ from random import Random
 from unittest.mock import patch
 
 from raftify import AbstractStateMachine, errors, sessions
-from raftify.callers import REQUEST, SESSION_PREFIX
+from raftify.wire.session_header import REQUEST, SESSION_PREFIX
 from tests.robustness.fuzz.inputs import chance, damaged, key, number, steps
 
 

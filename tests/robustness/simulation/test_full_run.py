@@ -18,7 +18,7 @@ from raftify.testing.fault_injection.context import NotPossible, draw_run_config
 from raftify.testing.fault_injection.runner import summary
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import InvariantFailure
-from raftify.transport.incoming.query_server import QuerySession
+from raftify.transport.incoming.query_server import QueryHandler
 from raftify.wire.raft_service_pb2 import ProposeItem
 from tests.robustness.simulation.__main__ import main
 from tests.robustness.simulation.bootstrap import BootstrapMethod, draw_bootstrap
@@ -49,14 +49,14 @@ def test_a_short_run_sends_each_kind_of_read_on_the_query_stream(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     kinds: set[str] = set()
-    begin = QuerySession._begin
+    begin = QueryHandler._begin
 
-    def record(session: QuerySession, item: ProposeItem, data: bytes, timeout: float) -> object:
+    def record(session: QueryHandler, item: ProposeItem, data: bytes, timeout: float) -> object:
         is_local = item.stale or item.local
         kinds.add("read index" if item.is_read_index else "local" if is_local else "query")
         return begin(session, item, data, timeout)
 
-    monkeypatch.setattr(QuerySession, "_begin", record)
+    monkeypatch.setattr(QueryHandler, "_begin", record)
     run_seed("short 0", size=3, seconds=8)
     assert kinds == {"read index", "local", "query"}
 

@@ -25,7 +25,7 @@ from dataclasses import astuple, dataclass
 from typing import Any
 
 from raftify import AbstractLogEntry, AbstractStateMachine, RejectEntry
-from raftify.typed import EntryType
+from raftify.entries.typed import EntryType
 
 
 @dataclass

@@ -12,7 +12,7 @@ from raftify.config import Config
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport import connect
 from raftify.transport.connection.pacing import Pacer, Receipts
-from raftify.transport.incoming.propose_server import ProposeSession
+from raftify.transport.incoming.propose_server import ProposeHandler
 from raftify.transport.outgoing.call_streams import ProposalStream
 from raftify.wire import raft_service_pb2 as pb
 from tests.transport.fakes import PATIENCE, Machines, Running, message
@@ -158,15 +158,15 @@ async def test_a_slow_node_gets_large_batches_of_proposals(
 ) -> None:
     reads = 0
 
-    start = ProposeSession._start
+    start = ProposeHandler._start
 
-    async def slow_start(session: ProposeSession, items: list[pb.ProposeItem]) -> None:
+    async def slow_start(session: ProposeHandler, items: list[pb.ProposeItem]) -> None:
         await start(session, items)
         nonlocal reads
         reads += 1
         await asyncio.sleep(READ_SECONDS)
 
-    monkeypatch.setattr(ProposeSession, "_start", slow_start)
+    monkeypatch.setattr(ProposeHandler, "_start", slow_start)
     remote = connect(one.address, Config())
     try:
         results = [remote.propose(b"a", timeout=PATIENCE) async for _ in numbers()]

@@ -1,0 +1,485 @@
+"""The schema of an entry class: a description of the JSON that the class can read.
+
+Members with different releases have different classes. Each member sends its schemas to the others,
+so that the leader can check a proposal for a class that it does not have itself. A schema is a list
+of *records*: the entry class, and the classes that it contains. Example:
+
+    class Set:                  record 0: key     scalars ["str"]
+        key: str                          points  items: records [1], default []
+        points: list[Point]
+    class Point:                record 1: x       scalars ["int", "null"]
+        x: int | None
+
+`SchemaCheck` reads JSON by a schema, and returns its *meaning*. The meaning does not depend on the
+spelling of a time or a number, on the order of a set, or on fields that a reader may ignore. The
+check handles all values of one field together, as a *column*: for example, each `x` of a list of
+points. So it needs little Python code for each value.
+
+A schema does not describe constraints such as a maximum, or the checks in `__post_init__`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import operator
+from collections.abc import Callable, Collection, Hashable, Iterable
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import cache, lru_cache
+from itertools import chain, islice
+from typing import Any, Final, Literal, Union, get_origin, get_type_hints
+from uuid import UUID
+
+import msgspec
+from msgspec import UNSET, Struct, field
+from msgspec import inspect as types
+
+from raftify.entries.values import has_exact_equality, holds_dict_subclass, meaning_of
+
+#: The types without parts. Each has a name in a schema, and msgspec's description.
+_SCALARS: Final = (
+    ("null", None, types.NoneType),
+    ("bool", bool, types.BoolType),
+    ("int", int, types.IntType),
+    ("float", float, types.FloatType),
+    ("str", str, types.StrType),
+    ("bytes", bytes, types.BytesType),
+    ("bytes", bytes, types.ByteArrayType),
+    ("datetime", datetime, types.DateTimeType),
+    ("date", date, types.DateType),
+    ("time", time, types.TimeType),
+    ("timedelta", timedelta, types.TimeDeltaType),
+    ("decimal", Decimal, types.DecimalType),
+    ("uuid", UUID, types.UUIDType),
+)
+_SCALAR_NAMES: Final[dict[type, str]] = {described: name for name, _, described in _SCALARS}
+_SCALAR_TYPES: Final = {name: kind for name, kind, _ in _SCALARS}
+#: JSON has only one spelling for each value of these types.
+_ONE_SPELLING: Final = frozenset({"null", "bool", "int", "str"})
+_EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
+
+_encode = msgspec.json.Encoder().encode
+_decode = msgspec.json.Decoder().decode
+#: The JSON does not depend on the order of a set or a dict.
+_encode_sorted = msgspec.json.Encoder(order="deterministic").encode
+#: Keeps the text of each fraction. A `float` would lose the digits of a `Decimal`.
+_decode_exactly = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+
+
+class Shape(Struct, omit_defaults=True):
+    """The JSON values that a type accepts. A union sets the fields of all its alternatives."""
+
+    is_any: bool = False
+    #: Names from `_SCALARS`.
+    scalars: list[str] = field(default_factory=list)
+    #: The values of enums and of `Literal`.
+    choices: list[str | int | bool | None] = field(default_factory=list)
+    #: For an array of any length: its items, and whether their order has no meaning.
+    items: Shape | None = None
+    is_set: bool = False
+    #: For an array of a fixed length: each of its items.
+    positions: list[Shape] | None = None
+    #: For a dict: its keys and its values.
+    mapping: tuple[Shape, Shape] | None = None
+    #: Positions in the schema. Several records must have different tags.
+    records: list[int] = field(default_factory=list)
+
+
+class Field(Struct, omit_defaults=True):
+    """A field of a record."""
+
+    shape: Shape
+    #: The JSON value of a constant default.
+    default: Any = UNSET
+    #: The field has no value if it is missing, as in a `TypedDict` without `total`.
+    is_optional: bool = False
+
+
+class Record(Struct, omit_defaults=True):
+    """A class whose JSON is an object with named fields."""
+
+    fields: dict[str, Field] = field(default_factory=dict)
+    #: For a tagged `msgspec.Struct`: the field that names the class, and its value.
+    tag: tuple[str, str | int] | None = None
+
+
+Schema = list[Record]
+_ENTRY: Final = Shape(records=[0])
+_ANY: Final = Shape(is_any=True)
+
+
+@cache
+def schema_of(kind: type) -> Schema:
+    """Return the schema of an entry class. Raises TypeError or NameError for an invalid hint."""
+    builder = _Builder(is_stored=True)
+    builder.shape_of(types.type_info(kind), kind.__name__)
+    return builder.schema
+
+
+def quick_comparison(hint: object, name: str) -> Callable[[Any, Any], bool]:
+    """Return a comparison for a value of the type `hint` and its copy.
+
+    Its result True proves that both have the same meaning. After False, `meaning_of` must decide.
+
+    Raises:
+        TypeError, NameError: JSON cannot hold this type. The message calls it `name`.
+    """
+    builder = _Builder(is_stored=False)
+    builder.shape_of(types.type_info(hint), name)
+    if not all(has_exact_equality(get_origin(kind) or kind) for kind in builder.positions):
+        return lambda _value, _copy: False
+    if builder.has_dicts:
+        return lambda value, copy: value == copy and not holds_dict_subclass([value])
+    return operator.eq
+
+
+class _Builder:
+    """Converts msgspec's description of a class to a schema. A `path` names a field in errors.
+
+    Args:
+        is_stored: a later release reads the values again, so their meaning must not shift.
+    """
+
+    def __init__(self, *, is_stored: bool) -> None:
+        self.schema: Schema = []
+        self._is_stored = is_stored
+        #: The position of each class in the schema.
+        self.positions: dict[type, int] = {}
+        #: A value can contain a dict, whose order `==` ignores.
+        self.has_dicts = False
+
+    def shape_of(self, kind: types.Type, path: str) -> Shape:
+        shape = Shape()
+        self._add(shape, kind, path)
+        return shape
+
+    def _add(self, shape: Shape, kind: types.Type, path: str) -> None:
+        """Let `shape` accept the values of `kind`, too."""
+        match kind:
+            case types.Metadata():
+                self._add(shape, kind.type, path)
+            case types.UnionType():
+                for alternative in kind.types:
+                    self._add(shape, alternative, path)
+            case types.EnumType():
+                shape.choices += _texts_of(kind.cls) if self._is_stored else ()
+            case types.LiteralType():
+                shape.choices += kind.values
+            case types.CollectionType():
+                shape.items = self.shape_of(kind.item_type, path)
+                shape.is_set = isinstance(kind, types.SetType | types.FrozenSetType)
+            case types.TupleType():
+                shape.positions = [self.shape_of(item, path) for item in kind.item_types]
+            case types.DictType():
+                shape.mapping = self._key_of(kind, path), self.shape_of(kind.value_type, path)
+            case types.NamedTupleType():
+                shape.positions = [self.shape_of(each.type, path) for each in kind.fields]
+            case types.StructType(array_like=True) if self._is_stored:
+                raise TypeError(f"{kind.cls.__name__} has `array_like`, which ignores extra values")
+            case types.StructType(forbid_unknown_fields=True) if self._is_stored:
+                raise TypeError(f"`{path}` could get no new field: remove `forbid_unknown_fields`")
+            case types.DataclassType() | types.TypedDictType() | types.StructType():
+                shape.records.append(self._position_of(kind, path))
+            case _ if type(kind) in _SCALAR_NAMES:
+                shape.scalars.append(_SCALAR_NAMES[type(kind)])
+            case _:
+                _check_custom_type(kind, path)
+                shape.is_any = True
+        self.has_dicts |= shape.is_any or shape.mapping is not None
+
+    def _key_of(self, kind: types.DictType, path: str) -> Shape:
+        key = self.shape_of(kind.key_type, path)
+        if key.items or key.positions or key.records or {"null", "bool"} & {*key.scalars}:
+            raise TypeError(
+                f"the keys of `{path}` must be texts, numbers, times or enums, because the keys of "
+                "JSON are texts: use a list of pairs"
+            )
+        return key
+
+    def _position_of(
+        self, kind: types.DataclassType | types.TypedDictType | types.StructType, path: str
+    ) -> int:
+        """Return the position of a class in the schema. Add the class if it is new."""
+        if kind.cls not in self.positions:
+            record = Record()
+            self.positions[kind.cls] = len(self.schema)
+            self.schema.append(record)
+            for each in kind.fields:
+                inner = f"{path}.{each.name}"
+                shape = self.shape_of(each.type, inner)
+                if self._is_stored:
+                    record.fields[each.encode_name] = _field_of(kind.cls, each, shape, inner)
+            if isinstance(kind, types.StructType) and kind.tag_field and kind.tag is not None:
+                record.tag = kind.tag_field, kind.tag
+                record.fields[kind.tag_field] = Field(_ANY)
+        return self.positions[kind.cls]
+
+
+def _check_custom_type(kind: types.Type, path: str) -> None:
+    """Raise TypeError for a class that no value of JSON has, unlike `object` or `Iterable`."""
+    if isinstance(kind, types.CustomType):
+        cls = get_origin(kind.cls) or kind.cls
+        if not any(issubclass(each, cls) for each in (str, int, float, list, dict)):
+            raise TypeError(
+                f"`{path}` has the type {cls.__name__}, which JSON cannot hold: use `str`, a "
+                "number or a dataclass, and convert the value where you need it"
+            )
+
+
+def _field_of(owner: type, described: types.Field, shape: Shape, path: str) -> Field:
+    """Return a field of the class `owner`, with its default if each member gets the same one."""
+    default = described.default
+    if _is_constant(described.default_factory):
+        default = described.default_factory()
+    elif described.default_factory is not msgspec.NODEFAULT:
+        return Field(shape)  # each member could get another value, such as the time
+    if default is msgspec.NODEFAULT or default is UNSET:
+        return Field(shape, is_optional=not described.required)
+    hint = get_type_hints(get_origin(owner) or owner).get(described.name, Any)
+    # Python does not check a default, so it can be invalid: `name: str = None`. A release that adds
+    # such a field could not read the old entries.
+    with suppress(TypeError, msgspec.ValidationError):
+        copy = msgspec.json.decode(_encode(default), type=hint)
+        if meaning_of(copy) == meaning_of(default):
+            return Field(shape, _decode(_encode_sorted(copy)))
+    raise TypeError(
+        f"the default of `{path}` is {default!r:.60}, which its type or JSON cannot hold: correct "
+        "the type hint, or allow None and use that as the default"
+    )
+
+
+def _texts_of(enum: type[Enum]) -> list[str]:
+    """Return the values of an enum. Raise TypeError for numbers, which can change their meaning."""
+    values = [member.value for member in enum]
+    if not all(isinstance(value, str) for value in values):
+        raise TypeError(
+            f"the values of {enum.__name__} are numbers. A new member with `auto()` would silently "
+            "change the meaning of old entries. Use `StrEnum`, or give the field the hint `int`"
+        )
+    return values
+
+
+def _is_constant(factory: object) -> bool:
+    """Return True for an empty collection, and for a dataclass with only constant defaults."""
+    if not (isinstance(factory, type) and dataclasses.is_dataclass(factory)):
+        return (get_origin(factory) or factory) in _EMPTY_FACTORIES
+    return all(
+        each.default is not dataclasses.MISSING or _is_constant(each.default_factory)
+        for each in dataclasses.fields(factory)
+    )
+
+
+class SchemaCheck:
+    """Reads the JSON of one entry by a schema, and adds its missing fields.
+
+    Args:
+        ignorable: the fields that the schema may lack. A nested one has a path: "points.z".
+        checks_scalars: False if msgspec decodes the entry with this very class.
+        max_fields: the limit for the fields of all records together, with the added ones.
+    """
+
+    def __init__(
+        self,
+        schema: Schema,
+        ignorable: Collection[str] = (),
+        *,
+        checks_scalars: bool = False,
+        max_fields: float = math.inf,
+    ) -> None:
+        self._schema = schema
+        self._ignorable = {*ignorable}
+        self._checks_scalars = checks_scalars
+        self._max_fields = max_fields
+        self._field_count = 0
+        #: The decoded JSON. `has_added` says that it has got a missing field, with its default.
+        self.values: object = None
+        self.has_added = False
+        #: The path of a field that reads a number of JSON as a `Decimal`, or "".
+        self.number_for_decimal = ""
+        #: The path of each field, its description, and its meanings. Inner fields come first.
+        self.columns: list[tuple[str, Field, list[Hashable]]] = []
+
+    def run(self, name: str, data: bytes | msgspec.Raw) -> Hashable:
+        """Return the meaning of the fields `data`. Raise ValueError unless `name` reads all."""
+        self.values = _decode_exactly(data)
+        return self._read(_ENTRY, [self.values], name)[0]
+
+    def fields_with_default(self) -> list[str]:
+        """Return the path of each field that has its default in each place of the entry."""
+        has_default: dict[str, bool] = {}
+        for path, described, meanings in self.columns[:]:
+            is_default = described.default is not UNSET
+            if is_default:
+                default = self._read(described.shape, [_copy_of(described.default)], path)[0]
+                is_default = meanings.count(default) == len(meanings)
+            has_default[path] = is_default and has_default.get(path, True)
+        return [_inner_path(path) for path, is_default in has_default.items() if is_default]
+
+    def _read(self, shape: Shape, values: list[Any], path: str) -> list[Hashable]:
+        """Return the meaning of each of `values`."""
+        if shape.is_any:
+            return [*map(_encode_sorted, _decode(_encode(values)))]
+        kinds = {*map(type, values)}
+        if list not in kinds and dict not in kinds:
+            is_exact = not self._checks_scalars and _ONE_SPELLING.issuperset(shape.scalars)
+            if is_exact and msgspec.Raw not in kinds:
+                return values
+            usual = _read_scalars(shape, values, path)
+            if "decimal" in shape.scalars and _count_texts(usual) > _count_texts(values):
+                self.number_for_decimal = path
+            return usual
+        if len(kinds) > 1:
+            return _in_groups(values, map(type, values), lambda _, x: self._read(shape, x, path))
+        if list in kinds:
+            return self._read_arrays(shape, values, path)
+        if shape.mapping is not None:
+            return self._read_dicts(shape.mapping, values, path)
+        return self._read_objects(shape, values, path)
+
+    def _read_arrays(self, shape: Shape, arrays: list[list[Any]], path: str) -> list[Hashable]:
+        if shape.items is not None:
+            items = iter(self._read(shape.items, [*chain.from_iterable(arrays)], path))
+            collect = frozenset if shape.is_set else tuple
+            return [collect(islice(items, len(array))) if array else () for array in arrays]
+        if shape.positions is None or {*map(len, arrays)} != {len(shape.positions)}:
+            size = None if shape.positions is None else len(shape.positions)
+            raise _refusal(path, next(array for array in arrays if len(array) != size))
+        columns = [
+            self._read(item, [array[position] for array in arrays], path)
+            for position, item in enumerate(shape.positions)
+        ]
+        return _rows_of(columns, len(arrays))
+
+    def _read_dicts(
+        self, mapping: tuple[Shape, Shape], dicts: list[dict[str, Any]], path: str
+    ) -> list[Hashable]:
+        keys: list[Any] = [*chain.from_iterable(dicts)]
+        exact = [["str"]] if self._checks_scalars else [["str"], ["int"]]
+        if not (mapping[0].is_any or mapping[0].scalars in exact):
+            keys = _read_scalars(mapping[0], keys, path, as_keys=True)
+        values = self._read(mapping[1], [*chain.from_iterable(map(dict.values, dicts))], path)
+        pairs = zip(keys, values, strict=True)
+        # Two spellings of a key are one key. As in msgspec, the later one counts.
+        return [frozenset(dict(islice(pairs, len(each))).items()) for each in dicts]
+
+    def _read_objects(self, shape: Shape, objects: list[Any], path: str) -> list[Hashable]:
+        records = [self._schema[position] for position in shape.records]
+        if not records:
+            raise _refusal(path, objects[0])
+        if records[0].tag is None:
+            return self._read_record(records[0], objects, path)
+        name, first_tag = records[0].tag
+        by_tag = {_encode(record.tag[1]): record for record in records if record.tag}
+
+        def read(tag: Hashable, same: list[Any]) -> list[Hashable]:
+            if tag not in by_tag:
+                raise _refusal(path, same[0])
+            return self._read_record(by_tag[tag], same, path)
+
+        implied = first_tag if len(records) == 1 else None  # only a union needs the tag
+        return _in_groups(objects, [_encode(o.setdefault(name, implied)) for o in objects], read)
+
+    def _read_record(self, record: Record, objects: list[Any], path: str) -> list[Hashable]:
+        self._field_count += len(objects) * len(record.fields)
+        if self._field_count > self._max_fields:
+            raise too_many_values(self._max_fields)
+        for name in sorted({*chain.from_iterable(objects)} - record.fields.keys()):
+            if _inner_path(f"{path}.{name}") not in self._ignorable:
+                raise ValueError(f"`{path}` has no field {name!r:.60}")
+        columns = []
+        for name, described in record.fields.items():
+            values = [each[name] for each in objects if name in each]
+            if len(values) < len(objects) and not described.is_optional:
+                values = self._complete(objects, name, described, path)
+            meanings = self._read(described.shape, values, f"{path}.{name}")
+            self.columns.append((f"{path}.{name}", described, meanings))
+            if len(values) < len(objects):
+                found = iter(meanings)
+                meanings = [next(found) if name in each else UNSET for each in objects]
+            columns.append(meanings)
+        return _rows_of(columns, len(objects))
+
+    def _complete(self, objects: list[Any], name: str, described: Field, path: str) -> list[Any]:
+        """Add the field `name` to each object that lacks it. Return its values."""
+        if described.default is UNSET:
+            raise ValueError(f"`{path}.{name}` is missing, and has no constant default")
+        self.has_added = True
+        default = _copy_of(described.default)
+        return [each.setdefault(name, default) for each in objects]
+
+
+def too_many_values(limit: float) -> ValueError:
+    return ValueError(
+        f"it has more than {limit:,} values, and their check would delay the heartbeats: divide it "
+        "into several entries, or pack the data into a field of the type `bytes`"
+    )
+
+
+def _refusal(path: str, value: object) -> ValueError:
+    return ValueError(f"the type of `{path}` does not allow {_encode(value).decode():.60}")
+
+
+def _count_texts(values: list[Any]) -> int:
+    return [*map(type, values)].count(str)
+
+
+def _copy_of(default: object) -> object:
+    """Return a default as `_decode_exactly` would. The check can add fields to the result."""
+    return _decode_exactly(_encode(default))
+
+
+def _inner_path(path: str) -> str:
+    """Return the path of a field without the entry class: "points.z" for "Set.points.z"."""
+    return path.partition(".")[2]
+
+
+def _rows_of(columns: list[list[Hashable]], count: int) -> list[Hashable]:
+    """Return `count` tuples, each with one value of each column."""
+    return [*zip(*columns, strict=True)] if columns else [()] * count
+
+
+def _in_groups(
+    values: list[Any], keys: Iterable[Hashable], read: Callable[[Any, list[Any]], list[Hashable]]
+) -> list[Hashable]:
+    """Call `read` for the values of each key. Return its results in the order of `values`."""
+    keys = [*keys]
+    groups: dict[Hashable, list[Any]] = {}
+    for key, value in zip(keys, values, strict=True):
+        groups.setdefault(key, []).append(value)
+    results = {key: iter(read(key, same)) for key, same in groups.items()}
+    return [next(results[key]) for key in keys]
+
+
+def _read_scalars(
+    shape: Shape, values: list[Any], path: str, *, as_keys: bool = False
+) -> list[Hashable]:
+    """Return `values` as msgspec writes them after it has read them with the types of `shape`."""
+    if not values:
+        return values
+    read = _scalar_reader(_encode([shape.scalars, shape.choices]), as_keys=as_keys)
+    # JSON writes a number as a text if it is a key, and only then.
+    given = dict.fromkeys(values) if as_keys else values
+    try:
+        usual: Any = _decode(_encode(read(_encode(given))))
+    except msgspec.ValidationError:
+        usual = []
+    if len(usual) == len(given):
+        return [*map(dict(zip(given, usual, strict=True)).get, values)] if as_keys else usual
+    if len(values) == 1:
+        raise _refusal(path, values[0])
+    # One of the halves has a wrong value, or a key has two spellings.
+    halves = values[: len(values) // 2], values[len(values) // 2 :]
+    return [each for half in halves for each in _read_scalars(shape, half, path, as_keys=as_keys)]
+
+
+@lru_cache(256)
+def _scalar_reader(described: bytes, *, as_keys: bool) -> Callable[[bytes], object]:
+    """Return the decoder for a list, or for a dict's keys. `described` has scalars and choices."""
+    names, choices = _decode(described)
+    kinds: list[Any] = [_SCALAR_TYPES[name] for name in names]
+    kinds += [Literal[choice] for choice in choices]
+    kind: Any = Union[*kinds] if kinds else tuple[()]  # no scalar is a tuple
+    return msgspec.json.Decoder(dict[kind, None] if as_keys else list[kind]).decode
