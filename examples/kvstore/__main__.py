@@ -77,7 +77,7 @@ def create_config(arguments: argparse.Namespace) -> Config:
 def create_node(
     arguments: argparse.Namespace, config: Config, network: HttpNetwork
 ) -> Raft[KvStore]:
-    """Return a node with this example's own storage and network. A node with data resumes."""
+    """Return a node with the custom storage and transport. A node with data resumes."""
     address = arguments.http_addr
     log_dir = log_dir_of(arguments, address)
     if arguments.cluster:

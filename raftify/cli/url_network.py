@@ -1,4 +1,4 @@
-"""UrlNetwork: carries the calls of `raftify-cli --url` to nodes that have an own network."""
+"""UrlNetwork: carries the calls of `raftify-cli --url` to nodes that have a custom transport."""
 
 from __future__ import annotations
 

@@ -39,8 +39,8 @@ from raftify.monitoring import ANSWER_TIMEOUT
 from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.poller import ClusterPoller
 from raftify.peers import Address
+from raftify.transport.custom.call import Network
 from raftify.transport.http_listener import serve_app
-from raftify.transport.own_network.call import Network
 from raftify.wire.problem import Problem
 
 #: Seconds between two messages to a page.

@@ -42,7 +42,7 @@ class RunConfig:
         mixed_configs: True if a node gets different settings at each restart.
         archive_logs: True if the nodes archive compacted entries.
         max_proposal_bytes: the proposal size that some nodes use as their limit.
-        own_network: see `simulate`.
+        custom_transport: see `simulate`.
     """
 
     seed: int | str
@@ -56,7 +56,7 @@ class RunConfig:
     mixed_configs: bool
     archive_logs: bool
     max_proposal_bytes: int
-    own_network: bool
+    custom_transport: bool
 
 
 def draw_run_config(
@@ -93,7 +93,8 @@ def draw_run_config(
         mixed_configs=random.random() < 0.4,
         archive_logs=Random(f"{seed}/archived").random() < 0.3,
         max_proposal_bytes=max_proposal_bytes,
-        own_network=Random(f"{seed}/own network").random() < 0.1,
+        # Another text would change the runs of the recorded seeds.
+        custom_transport=Random(f"{seed}/own network").random() < 0.1,
     )
 
 

@@ -224,7 +224,7 @@ def run(
         config=draw_node_config(Random(f"{config.seed}/options"), config),
         observers=[simulation.invariants, *observers],
         trace=trace,
-        own_network=config.own_network,
+        custom_transport=config.custom_transport,
     )
     report = simulation.report
     report.seconds, report.steps = outcome.seconds, outcome.steps

@@ -31,15 +31,15 @@ def record_sends(node: SimulatedNode) -> list[list[Message]]:
 
 
 @pytest.mark.parametrize("method", ["step", "on_persist_ready"])
-@pytest.mark.parametrize("has_own_network", [False, True])
+@pytest.mark.parametrize("has_custom_transport", [False, True])
 @simulated(0)
 async def test_an_error_of_the_core_stops_only_its_node(
-    cluster: SimulatedCluster, method: str, has_own_network: bool
+    cluster: SimulatedCluster, method: str, has_custom_transport: bool
 ) -> None:
     def fail(*_: object) -> None:
         raise InvariantViolation("broken")
 
-    cluster.has_own_network = has_own_network
+    cluster.has_custom_transport = has_custom_transport
     await cluster.start(3)
     leader, broken = await cluster.leader(), await follower(cluster)
     with pytest.MonkeyPatch.context() as patch:

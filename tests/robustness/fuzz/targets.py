@@ -18,7 +18,7 @@ TARGETS = {
     "machines": ("examples", r"^examples\.(?!support)"),
     "administration": ("cluster", r"raftify\.(cluster|peers)|_handlers|loop\.(conf|prop)"),
     "answers": ("cluster", r"raftify\.(client|cluster|peers)|remote_node"),
-    "handle": ("own_network", r"transport\.(own_network|incoming|protocol)"),
+    "handle": ("custom_transport", r"transport\.(custom|incoming|protocol)"),
     "protobuf": ("wire", r"raftify\.(wire|peers)|confchange_codec"),
     "metadata": ("wire", r"protocol\.handshake|raftify\.peers"),
     "core": ("wire", r"raftify\.core"),

@@ -73,7 +73,7 @@ def run_seed(
     seconds: float | None = None,
     faults: Sequence[Sequence[Fault]] = ALL_FAULTS,
     membership_changes: bool = True,
-    own_network: bool | None = None,
+    custom_transport: bool | None = None,
     observers: Sequence[Observer] = (),
     trace: Trace | None = None,
 ) -> RunReport:
@@ -84,7 +84,7 @@ def run_seed(
     Args:
         faults: as there. Without any fault, there are no compound faults either.
         membership_changes: False disables membership changes and lost disks.
-        own_network: see `simulate`. By default, it is True for one seed in ten.
+        custom_transport: see `simulate`. By default, it is True for one seed in ten.
     """
     workload = workload or KeyValueWorkload()
     config = draw_run_config(
@@ -93,8 +93,8 @@ def run_seed(
         seconds=seconds,
         max_proposal_bytes=workload.max_proposal_bytes,
     )
-    if own_network is not None:
-        config = replace(config, own_network=own_network)
+    if custom_transport is not None:
+        config = replace(config, custom_transport=custom_transport)
     compound_faults = COMPOUND_FAULTS if any(faults) else ()
     # The sessions expire by jumps of a clock, which are faults.
     sessions_expire = any(faults) and Random(f"{seed}/has expiry").random() < 0.6

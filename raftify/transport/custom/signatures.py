@@ -1,4 +1,4 @@
-"""Signer: authenticates the requests and the responses of an own network with the secret.
+"""Signer: authenticates the requests and the responses of a custom transport with the secret.
 
 The route of `Raft.handle` is usually on a public server. So each request and each response begins
 with an HMAC-SHA256 of its other bytes. The signature of a response also covers the signature of its
@@ -86,13 +86,13 @@ def _secrets_of(config: Config) -> list[bytes]:
         return [secret.encode() for secret in config.tls.secrets]
     if config.tls is not None:
         raise ConfigError(
-            "Config.tls has no effect with an own network: remove it, use a secret, and give the "
-            "certificates to your HTTP server and client"
+            "Config.tls has no effect with a custom transport: remove it, use a secret, and give "
+            "the certificates to your HTTP server and client"
         )
     if not config.insecure:
         # Loopback is no exception, because raftify does not know where the server listens.
         raise ConfigError(
-            "an own network needs a secret, because each caller of the route of `raft.handle` "
+            "a custom transport needs a secret, because each caller of the route of `raft.handle` "
             "could otherwise administer the cluster. Set RAFTIFY_SECRET for each node and "
             "client; `raftify-cli secret` makes one for a new cluster. If your server "
             "authenticates each request, pass insecure=True or --insecure"

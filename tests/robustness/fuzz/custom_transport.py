@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 
 from raftify.testing.simulation import SimulatedCluster
-from raftify.testing.simulation.own_network import with_secret
-from raftify.transport.own_network.signatures import WRONG_SECRET, Signer
+from raftify.testing.simulation.custom_transport import with_secret
+from raftify.transport.custom.signatures import WRONG_SECRET, Signer
 from raftify.transport.protocol.handshake import peer_metadata
 from raftify.transport.protocol.rpcs import RPCS
 from raftify.wire import raft_service_pb2 as pb
@@ -28,7 +28,7 @@ def handle(random: Random) -> None:
     """Only a request with the exact signature gets a signed response. No request fails a node."""
 
     async def scenario(cluster: SimulatedCluster[HashChain]) -> None:
-        cluster.has_own_network = True
+        cluster.has_custom_transport = True
         leader, follower = await cluster.start(2, first_leader=1)
         signer = Signer(with_secret(cluster.config))
         as_member = peer_metadata(follower.runtime.context.transport._service.handshake(1))  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Failover and repeatability of an own network, in virtual time."""
+"""Failover and repeatability of a custom transport, in virtual time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from raftify.testing.fault_injection.context import draw_run_config
 from raftify.testing.invariants import AllInvariants
-from raftify.testing.simulation import SimulatedCluster, own_network, simulate
+from raftify.testing.simulation import SimulatedCluster, custom_transport, simulate
 from tests.robustness.simulation import network_run
 from tests.support.machines import Tally
 from tests.support.simulation import stop_all
@@ -28,7 +28,7 @@ def test_a_killed_leader_of_an_idle_cluster_is_replaced_before_the_election_time
         assert cluster.now - killed < cluster.config.election_timeout / 3
         await stop_all(cluster)
 
-    simulate(scenario, machine=Tally, seed=seed, observers=[AllInvariants()], own_network=True)
+    simulate(scenario, machine=Tally, seed=seed, observers=[AllInvariants()], custom_transport=True)
 
 
 @pytest.mark.parametrize("outcome", [b"429 Too Many Requests", b"", ConnectionResetError()])
@@ -36,7 +36,7 @@ def test_a_busy_server_of_the_leader_causes_no_election(
     outcome: bytes | Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     busy: set[str] = set()
-    deliver = own_network._send
+    deliver = custom_transport._send
 
     async def send(network: Any, source: Any, address: str, request: bytes) -> bytes:
         if address not in busy:
@@ -57,12 +57,12 @@ def test_a_busy_server_of_the_leader_causes_no_election(
         assert (leader.leads, leader.raft.metrics().term) == (True, term)
         await stop_all(cluster)
 
-    monkeypatch.setattr(own_network, "_send", send)
-    simulate(scenario, machine=Tally, observers=[AllInvariants()], own_network=True)
+    monkeypatch.setattr(custom_transport, "_send", send)
+    simulate(scenario, machine=Tally, observers=[AllInvariants()], custom_transport=True)
 
 
-def test_one_seed_in_ten_has_an_own_network() -> None:
-    assert 70 < sum(draw_run_config(seed).own_network for seed in range(1000)) < 130
+def test_one_seed_in_ten_has_a_custom_transport() -> None:
+    assert 70 < sum(draw_run_config(seed).custom_transport for seed in range(1000)) < 130
 
 
 @pytest.mark.slow

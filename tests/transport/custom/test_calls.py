@@ -1,4 +1,4 @@
-"""Proposals, reads, snapshots and backups over a program's own network, and its mistakes."""
+"""Proposals, reads, snapshots and backups over a custom transport, and its mistakes."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from raftify.errors import (
 )
 from raftify.testing import MemoryNetwork
 from raftify.transport import connect
+from raftify.transport.custom.call import Network
+from raftify.transport.custom.remote import MAX_QUERIES
 from raftify.transport.outgoing.snapshot_sender import PROGRESS_TIMEOUT
-from raftify.transport.own_network.call import Network
-from raftify.transport.own_network.remote import MAX_QUERIES
 from raftify.wire.records import BackupChunk
 from tests.support.simulation import until
-from tests.transport.own_network.cluster import SECRET, Echo, cluster_of, step_of
+from tests.transport.custom.cluster import SECRET, Echo, cluster_of, step_of
 
 pytestmark = pytest.mark.real
 

@@ -27,14 +27,14 @@ from raftify.errors import (
 from raftify.testing import MemoryNetwork
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.network import flip_bit
+from raftify.transport.custom import transport
+from raftify.transport.custom.call import Network, NetworkCall, SignedNetwork
+from raftify.transport.custom.signatures import SIGNATURE_BYTES, WRONG_SECRET, Signer
 from raftify.transport.interface import Handshake
-from raftify.transport.own_network import transport
-from raftify.transport.own_network.call import Network, NetworkCall, SignedNetwork
-from raftify.transport.own_network.signatures import SIGNATURE_BYTES, WRONG_SECRET, Signer
 from raftify.transport.protocol.handshake import peer_metadata
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import pack_batch
-from tests.transport.own_network.cluster import SECRET, Cluster, Echo, cluster_of, step_of
+from tests.transport.custom.cluster import SECRET, Cluster, Echo, cluster_of, step_of
 
 pytestmark = pytest.mark.real
 

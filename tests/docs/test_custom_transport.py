@@ -12,7 +12,7 @@ from aiohttp.test_utils import RawTestServer
 
 from raftify.concurrency.tasks import settle
 from raftify.config.secret import generate_secret
-from raftify.transport.own_network.transport import TOO_LARGE
+from raftify.transport.custom.transport import TOO_LARGE
 from tests.docs.pages.blocks import blocks_of
 from tests.support.pages import DOCS
 from tests.support.ports import free_ports

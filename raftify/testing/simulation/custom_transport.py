@@ -1,6 +1,6 @@
-"""The own network of a program, on a `SimulatedNetwork`.
+"""A custom transport on a `SimulatedNetwork`.
 
-Nodes and clients run the real code of `transport/own_network`. This module has only the two parts
+Nodes and clients run the real code of `transport/custom`. This module has only the two parts
 that a program writes: the function that sends a request, and the route that receives it.
 """
 
@@ -19,10 +19,10 @@ from raftify.config import Config
 from raftify.core.types import Message
 from raftify.errors import PeerUnreachable
 from raftify.testing.simulation.network import ConnectionBroken, Host, Port, SimulatedNetwork
+from raftify.transport.custom.call import Network
+from raftify.transport.custom.signatures import SIGNATURE_BYTES
+from raftify.transport.custom.transport import NetworkTransport
 from raftify.transport.interface import PeerApi
-from raftify.transport.own_network.call import Network
-from raftify.transport.own_network.signatures import SIGNATURE_BYTES
-from raftify.transport.own_network.transport import NetworkTransport
 from raftify.wire import raft_service_pb2 as pb
 
 #: It is constant, because the trace has a checksum of each packet.
