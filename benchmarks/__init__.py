@@ -1,7 +1,7 @@
 """The programs that measure the figures of the README and the manual.
 
 peers/       the comparison with other systems
-pauses/      the pauses of the writes after a fault, and the duration of a start
+downtime/    the downtime of the writes after a fault, and the duration of a start
 snapshots.py the cost of snapshots with a million keys
 systems/     the programs of the other systems
 node.py      a node that counts entries

@@ -39,7 +39,7 @@ async def run_round(
     all calls. `acknowledged` always counts all calls. A failed call raises its exception.
 
     The time for the rate ends with the last of these calls. Otherwise the rate of a short round
-    would be too low for a system that completes its calls in batches. A pause at the end still
+    would be too low for a system that completes its calls in batches. A gap at the end still
     counts, because at most the median latency is subtracted.
     """
     latencies: list[float] = []

@@ -54,7 +54,7 @@ async def run_node(setup: Setup) -> None:
     async def observe(seconds: float, callers: int) -> dict[str, float]:
         """Write with `callers` tasks, and watch the event loop."""
         end = perf_counter() + seconds
-        found = dict.fromkeys(("writes", "failed", "pause", "stall"), 0.0)
+        found = dict.fromkeys(("writes", "failed", "downtime", "stall"), 0.0)
         snapshots = {raft.metrics().snapshot}
         last_write = perf_counter()
 
@@ -67,7 +67,7 @@ async def run_node(setup: Setup) -> None:
                     found["failed"] += 1
                     continue
                 found["writes"] += 1
-                found["pause"] = max(found["pause"], perf_counter() - last_write)
+                found["downtime"] = max(found["downtime"], perf_counter() - last_write)
                 last_write = perf_counter()
 
         async def watch() -> None:
@@ -99,7 +99,7 @@ async def measure_dataclasses(keys: int, seconds: float) -> list[list[str]]:
         [f"writes per second, {_IN_FLIGHT} in flight", f"{writer['writes'] / seconds:,.0f}"],
         ["failed writes", f"{writer['failed']:,.0f}"],
         ["snapshots of each node", f"{min(each['snapshots'] for each in found)}"],
-        ["longest pause of the writes", f"{writer['pause']:.2f} s"],
+        ["longest downtime of the writes", f"{writer['downtime']:.2f} s"],
         ["longest stall of an event loop", f"{max(each['stall'] for each in found):.2f} s"],
     ]
 

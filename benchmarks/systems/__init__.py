@@ -1,1 +1,1 @@
-"""The programs of the other systems for `benchmarks.peers` and `benchmarks.pauses`."""
+"""The programs of the other systems for `benchmarks.peers` and `benchmarks.downtime`."""

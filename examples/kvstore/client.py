@@ -210,10 +210,10 @@ class KvClient:
                 elif status != HTTPStatus.SERVICE_UNAVAILABLE:
                     raise KvRejected(status, str(result.get("error")), last_error)
             self._skip(target)
-            pause = delay * random.uniform(0.5, 1)
-            if call.deadline - now() - pause < MIN_ATTEMPT:
+            delay = delay * random.uniform(0.5, 1)
+            if call.deadline - now() - delay < MIN_ATTEMPT:
                 break
-            await asyncio.sleep(pause)
+            await asyncio.sleep(delay)
             delay = min(2 * delay, MAX_DELAY)
         raise call.deadline_error(last_error)
 

@@ -10,7 +10,7 @@ what follows a failed attempt:
 - The caller gets any other error at once, for example RejectEntry or ProposalTooLarge.
 
 For example, node 1 answers NotLeader and names node 2. The call tries node 2 at once. If node 2
-names node 1, the call pauses, and then lets the tracker search for the leader.
+names node 1, the call waits, and then lets the tracker search for the leader.
 
 The tracker can report that the leader is silent: it does not answer, but may only be slow. A call
 then waits a quarter of its timeout for another leader, before it tries the silent one. It keeps
@@ -23,7 +23,7 @@ all addresses reject the client, the call fails before its deadline.
 Invariants:
 
 - A request that is not repeatable is never sent again after an attempt that may have had an effect.
-- All attempts, searches and pauses share one deadline.
+- All attempts, searches and waits share one deadline.
 - An error never has the text of another request's error, which can quote another user's data.
 """
 
@@ -96,7 +96,7 @@ class LeaderCall:
         self._timeout = timeout
         self._started = started
         self._repeatable = repeatable
-        #: The call has not followed a hint of NotLeader since its last pause.
+        #: The call has not followed a hint of NotLeader since its last wait.
         self._may_redirect = True
         self._last_error: RaftifyError | None = None
 
@@ -121,7 +121,7 @@ class LeaderCall:
                     seconds = min(self._time_left(), PROBE_TIMEOUT)
                     with suppress(RaftifyError):  # only an error of the leader is final
                         return await operation(self._endpoints.node(member), max(seconds, 0.001))
-                await self._pause()
+                await self._back_off()
                 continue
             calls = self._endpoints.begin_call()
             try:
@@ -161,7 +161,7 @@ class LeaderCall:
             if self._may_redirect and hint != address and self._follow(hint):
                 self._may_redirect = False
                 return
-        await self._pause()
+        await self._back_off()
 
     def _follow(self, hint: str) -> bool:
         """Use the address that a former leader named, unless another call has found the leader."""
@@ -183,7 +183,7 @@ class LeaderCall:
             raise rejection
         return leader, endpoints.leader_address
 
-    async def _pause(self) -> None:
+    async def _back_off(self) -> None:
         """Wait before the next attempt, but not beyond the deadline."""
         self._may_redirect = True
         left = self._time_left()

@@ -62,8 +62,8 @@ FILE_MODE: Final = 0o600
 _FLAGS: Final[int] = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 #: The bytes that one step frees. A file up to this size is freed at once.
 _STEP_BYTES: Final = 16 << 20
-#: The pause after a step, relative to its duration.
-_PAUSE_FACTOR: Final = 3
+#: The delay after a step, relative to its duration.
+_DELAY_FACTOR: Final = 3
 #: LMDB adds this suffix to the name of a file for its lock file, which has the table of readers.
 LOCK_SUFFIX: Final = "-lock"
 #: F_OFD_SETLKW, the command of `fcntl` for a lock that belongs to one open file. Python does not
@@ -283,7 +283,7 @@ def _free(descriptor: int) -> None:
             while (size := size - _STEP_BYTES) > 0:
                 start = monotonic()
                 os.ftruncate(descriptor, size)
-                time.sleep(_PAUSE_FACTOR * (monotonic() - start))
+                time.sleep(_DELAY_FACTOR * (monotonic() - start))
     finally:
         os.close(descriptor)  # the kernel frees the rest when the last user has closed the file
 

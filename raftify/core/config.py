@@ -18,7 +18,7 @@ class ReadOnlyOption(IntEnum):
     #: Confirm leadership with a round of heartbeats. This is safe with any clock behavior.
     SAFE = 0
     #: Rely on the leader lease: a quorum has responded within the election timeout. This saves the
-    #: heartbeats, but reads can return stale data if the process is paused, clocks drift or the
+    #: heartbeats, but reads can return stale data if the process is frozen, clocks drift or the
     #: leader is partitioned for longer than an election timeout, because the leader detects a lost
     #: quorum only at the end of the next election timeout. So a node refuses this option, and
     #: only a direct user of `RawNode` can choose it.
@@ -37,7 +37,7 @@ class RaftConfig:
         id: id of this node. It must not be 0, and must be unique in the cluster, including removed
             nodes.
         election_tick: a follower starts an election after this time without a message from the
-            leader. A higher value tolerates longer pauses, but a failover takes longer.
+            leader. A higher value tolerates longer delays, but a failover takes longer.
         heartbeat_tick: interval between the heartbeats of a leader. Keep it at about a tenth of
             `election_tick`, so that a few lost heartbeats cause no election.
         applied: last index that the state machine has applied. Set it on a restart, so that entries

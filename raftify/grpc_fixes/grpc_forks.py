@@ -48,7 +48,7 @@ _CORE_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
 #: This is less than the stack of other threads, which is usually 8 MiB, and at least 2 MiB.
 _POLLER_STACK_BYTES: Final = 1 << 20
 #: Seconds between the checks for the end of the core's threads, about two in total.
-_SHUTDOWN_PAUSES: Final = tuple(0.001 * 2**step for step in range(11))
+_SHUTDOWN_DELAYS: Final = tuple(0.001 * 2**step for step in range(11))
 
 _LACKS_POLLER: Final = (
     "this process was forked while other code had a channel or server of `grpc.aio`, whose thread "
@@ -104,10 +104,10 @@ class _Process:
         # gRPC also starts no threads in the child if it was shutting down, because other code had
         # just closed its last channel. That is harmless, and the parent's threads then end soon.
         if missing := self._missing_threads:
-            for pause in _SHUTDOWN_PAUSES:
+            for delay in _SHUTDOWN_DELAYS:
                 if not any(Path("/proc", thread).exists() for thread in missing):
                     break
-                time.sleep(pause)
+                time.sleep(delay)
             else:
                 self._problem = _LACKS_CORE_THREADS
             self._missing_threads = set()
@@ -125,10 +125,10 @@ class _Process:
         if 0 < len(self.closed) == len(self.in_use):
             gc.collect()  # for example, the traceback of a closed stream keeps its channel
         if self.was_used and len(self.closed) == len(self.in_use):
-            for pause in _SHUTDOWN_PAUSES:
+            for delay in _SHUTDOWN_DELAYS:
                 if not (threads := _core_threads()) or threads & self._lasting_threads:
                     break
-                time.sleep(pause)
+                time.sleep(delay)
                 gc.collect()
             else:
                 self._lasting_threads = threads

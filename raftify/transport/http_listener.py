@@ -20,7 +20,7 @@ from raftify.errors import TransportError
 from raftify.peers import Address
 from raftify.transport.grpc_transport import resolve_own_address
 
-#: Seconds in which running requests can finish at the end, and of the pause after a failed accept.
+#: Seconds in which running requests can finish at the end, and of the delay after a failed accept.
 _GRACE: Final = 0.5
 #: The limit for the connections of `serve_app`, so that its clients cannot use up the file
 #: descriptors of the process.

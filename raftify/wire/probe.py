@@ -35,7 +35,7 @@ class Probe(NamedTuple):
 
     Attributes:
         number: counts the sender's rounds, so that the receiver notices a loss.
-        sent: the time since the sender's start or its last long pause, on its monotonic clock.
+        sent: the time since the sender's start or its last long freeze, on its monotonic clock.
         wall_clock: the sender's Unix time.
         echo: `sent` of the receiver's last probe that has arrived, or -1.
         held: the time from the arrival of the probe `echo` until this probe was sent.

@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 @pytest.fixture(autouse=True)
-def ignore_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The nodes run in the test process, and would report its pauses on a busy machine."""
+def ignore_freezes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The nodes run in the test process, and would report its freezes on a busy machine."""
     monkeypatch.setattr("raftify.health.problems._KEEP_SECONDS", 0)
 
 

@@ -76,7 +76,7 @@ async def test_a_transfer_whose_target_is_elected_after_the_error(
     leader, target = cluster.nodes[1], cluster.nodes[2]
     await cluster.converge()
     await asyncio.sleep(1)  # virtual time, in which the leader learns that the target has its log
-    target.pause()
+    target.freeze()
     with pytest.raises(OutcomeUnknown, match="did not become leader"):
         await leader.raft.admin.transfer_leader(target.id)
     target.resume()

@@ -1,4 +1,4 @@
-"""The pauses in which a busy event loop waits for a worker thread. The clocks are simulated."""
+"""The waits in which a busy event loop waits for a worker thread. The clocks are simulated."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Machine:
 
     Attributes:
         computed: the CPU seconds of the event loop before each check.
-        share: the part of a pause for which the thread computes.
+        share: the part of a wait for which the thread computes.
         waits: the milliseconds that the event loop has waited in each check.
     """
 
@@ -69,7 +69,7 @@ class Machine:
         pytest.param(9.0, 0, [1, 1, 1, 0, 0], id="and soon not at all for a blocked thread"),
     ],
 )
-async def test_the_pauses_for_a_thread(
+async def test_the_waits_for_a_thread(
     monkeypatch: pytest.MonkeyPatch, computed: float, share: float, waits: list[int]
 ) -> None:
     machine = Machine(computed, share)
@@ -94,16 +94,14 @@ async def test_the_pauses_for_a_thread(
     assert machine.waits[:5] == waits
 
 
-async def test_a_queued_call_causes_no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    pauses: list[threads._GilShare] = []
-    monkeypatch.setattr(
-        threads._GilShare, "_pause_loop", lambda self, _seconds: pauses.append(self)
-    )
+async def test_a_queued_call_causes_no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits: list[threads._GilShare] = []
+    monkeypatch.setattr(threads._GilShare, "_wait_loop", lambda self, _seconds: waits.append(self))
     monkeypatch.setattr(time, "thread_time", itertools.count().__next__)  # the event loop is busy
     worker, end = ThreadWorker("test"), Event()
     first, *others = [worker.run(end.wait) for _ in range(3)]
     await asyncio.sleep(threads._MIN_INTERVAL)  # this timer follows the first check of each call
     end.set()
     await asyncio.gather(first, *others)
-    assert {share._future for share in pauses} == {first}
+    assert {share._future for share in waits} == {first}
     await worker.close()

@@ -49,16 +49,16 @@ async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
 @pytest.mark.real
 @pytest.mark.timeout(120)
 @needs_proc
-async def test_the_pauses_are_measured_without_missing_peers(tmp_path: Path) -> None:
+async def test_the_downtimes_are_measured_without_missing_peers(tmp_path: Path) -> None:
     # The compiler of the peers is not on this path.
     async with program(
-        "-m", "benchmarks.pauses", "--only", "kill", "restart", "--samples", "1",
+        "-m", "benchmarks.downtime", "--only", "kill", "restart", "--samples", "1",
         "--results", str(tmp_path / "results"), "--build-dir", str(tmp_path / "build"),
         PATH=str(tmp_path),
     ) as bench:  # fmt: skip
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
-    assert names_in(tmp_path / "results") == [saved_run(tmp_path).name, "pauses.svg"]
+    assert names_in(tmp_path / "results") == [saved_run(tmp_path).name, "downtime.svg"]
     results = json.loads(saved_run(tmp_path).read_text(encoding="utf-8"))
     samples = results["samples"]
     rows = [(sample["event"], sample["writer"]) for sample in samples]

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks import markdown
+from benchmarks.downtime import events
+from benchmarks.downtime.report import Report as DowntimeReport
 from benchmarks.driver import FOLLOWER_CPU, LEADER_CPU, P50, P99, RATE
-from benchmarks.pauses import events
-from benchmarks.pauses.report import Report as PausesReport
 from benchmarks.peers.machine import describe_machine
 from benchmarks.peers.pages import PagesReport
 from benchmarks.peers.report import FLUSH, WRITE, Sample
@@ -52,12 +52,12 @@ def test_the_readme_has_the_better_rate_of_a_peer_in_each_cell() -> None:
     assert "| hashicorp/raft, best settings | 20 | 40 |  |" in table
 
 
-def test_the_pauses_replace_only_their_own_table(tmp_path: Path) -> None:
+def test_the_downtimes_replace_only_their_own_table(tmp_path: Path) -> None:
     page = Path(shutil.copy(markdown.MANUAL_PAGE, tmp_path))
-    marker = "<!-- benchmark: pauses -->"
+    marker = "<!-- benchmark: downtime -->"
     before, _ = page.read_text(encoding="utf-8").split(marker)
     samples = [events.Sample("kill", "node", "ours", ms, [], 1) for ms in (9000, 1, 2000)]
-    results = PausesReport({"nodes": 3}, samples, ["the machine was busy"])
+    results = DowntimeReport({"nodes": 3}, samples, ["the machine was busy"])
     with pytest.raises(SystemExit):
         results.publish([page], tmp_path)
     assert names_in(tmp_path) == [page.name]
@@ -67,4 +67,4 @@ def test_the_pauses_replace_only_their_own_table(tmp_path: Path) -> None:
     above, below = page.read_text(encoding="utf-8").split(marker)
     assert above == before
     assert "| ours | 2,000 |" in below
-    assert "pauses.svg" in names_in(tmp_path)
+    assert "downtime.svg" in names_in(tmp_path)

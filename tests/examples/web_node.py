@@ -16,7 +16,7 @@ from tests.support.ports import free_ports
 from tests.support.programs import end, start_python
 
 START_SECONDS = 60.0
-#: For tests that expect no warning. With short ticks, a node warns if a busy machine pauses it.
+#: For tests that expect no warning. With short ticks, a node warns if a busy machine freezes it.
 LONG_TICK = ("--tick", "0.5")
 
 

@@ -92,7 +92,7 @@ def set_links(node: SimulatedNode, conditions: LinkConditions) -> None:
 
 def starve(node: SimulatedNode) -> None:
     for number in range(55):
-        asyncio.get_running_loop().call_later(number * 0.21, node.pause)
+        asyncio.get_running_loop().call_later(number * 0.21, node.freeze)
         asyncio.get_running_loop().call_later(number * 0.21 + 0.19, node.resume)
 
 

@@ -135,13 +135,13 @@ async def test_no_member_is_degraded_if_all_are_slow(cluster: Cluster) -> None:
     assert health.links[2].clock_seconds == pytest.approx(0, abs=0.01)
 
 
-@pytest.mark.parametrize("fault", ["restart", "pause", "partition", "slow flush"])
+@pytest.mark.parametrize("fault", ["restart", "freeze", "partition", "slow flush"])
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_one_interruption_is_no_degradation(cluster: Cluster, fault: str) -> None:
     node = cluster.nodes[3]
     begin, end, seconds = {
         "restart": (node.crash, node.start, 4),
-        "pause": (node.pause, node.resume, 4),
+        "freeze": (node.freeze, node.resume, 4),
         "partition": (lambda: cluster.network.isolate(node.name), cluster.network.heal, 4),
         "slow flush": (node.stall, node.unstall, 1),
     }[fault]
@@ -165,7 +165,7 @@ async def test_a_short_delay_of_a_member_with_many_entries_can_be_its_load(
 ) -> None:
     node, leader, loop = cluster.nodes[3], await cluster.leader(), asyncio.get_running_loop()
     for number in range(36):
-        node.pause()
+        node.freeze()
         loop.call_later(0.19, node.resume)
         await leader.raft.propose_many([b"%d-%d" % (number, i) for i in range(batch)])
         await asyncio.sleep(0.2)

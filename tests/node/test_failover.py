@@ -201,7 +201,7 @@ async def test_a_frozen_leader_is_replaced_after_the_election_timeout(
     leader = await settled_leader(cluster)
     term = highest_term(cluster)
     began = cluster.now
-    leader.pause()
+    leader.freeze()
     await cluster.until(lambda: highest_term(cluster) > term)
     assert cluster.now - began > SOON
     leader.resume()
@@ -298,8 +298,8 @@ def test_a_living_leader_keeps_its_term(schedule: Schedule, seed: int) -> None:
 
 
 async def lose_leaders(cluster: SimulatedCluster, count: int) -> tuple[list[float], int]:
-    """Return the pauses of a writer on a follower, and how many losses have needed more terms."""
-    pauses, splits = [], 0
+    """Return the downtimes of a writer on a follower, and how many losses needed more terms."""
+    downtimes, splits = [], 0
     for _ in range(count):
         leader = await settled_leader(cluster)
         writer, term = cluster.random.choice(followers(cluster)), highest_term(cluster)
@@ -307,18 +307,18 @@ async def lose_leaders(cluster: SimulatedCluster, count: int) -> tuple[list[floa
         cluster.network.isolate(leader.name)
         began = cluster.now
         await writer.raft.session().propose(b"after", timeout=30)
-        pauses.append(cluster.now - began)
+        downtimes.append(cluster.now - began)
         splits += writer.runtime.state.term > term + 1
         cluster.heal()
-    return pauses, splits
+    return downtimes, splits
 
 
 @simulated()
 async def test_a_lost_machine_is_replaced_in_about_one_election_timeout(
     cluster: SimulatedCluster,
 ) -> None:
-    pauses, _ = await lose_leaders(cluster, 10)
-    assert max(pauses) < 1.35
+    downtimes, _ = await lose_leaders(cluster, 10)
+    assert max(downtimes) < 1.35
 
 
 @pytest.mark.slow

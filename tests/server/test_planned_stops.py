@@ -144,7 +144,7 @@ async def test_shutdown_does_not_wait_long_for_a_failed_transfer(cluster: Simula
     await cluster.wait_applied()
     leader = await cluster.leader()
     best = min(others(cluster, leader), key=lambda node: node.id)
-    best.pause()  # unlike a crash, this does not end its connections
+    best.freeze()  # unlike a crash, this does not end its connections
     began = cluster.now
     await leader.stop()
     # The core aborts a leader transfer after ten ticks of 0.1 s.

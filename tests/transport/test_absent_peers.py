@@ -81,7 +81,7 @@ async def test_a_peer_that_connects_is_reached_without_delay(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a follower that returns receives nothing for the delay, and campaigns."""
-    monkeypatch.setattr(reconnect_policy, "_SHORT_PAUSE", (0.05, 3600.0))
+    monkeypatch.setattr(reconnect_policy, "_SHORT_DELAY", (0.05, 3600.0))
     one = await machines.start(1)
     one.transport._source = LongestDelay()
     port = free_port()

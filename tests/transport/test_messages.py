@@ -247,7 +247,7 @@ async def test_a_corrupted_batch_is_dropped(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Without a checksum, one flipped bit could change index 9 to 8."""
-    monkeypatch.setattr(reconnect_policy, "_LONG_PAUSE", (3 * PATIENCE, 3 * PATIENCE))
+    monkeypatch.setattr(reconnect_policy, "_LONG_DELAY", (3 * PATIENCE, 3 * PATIENCE))
     packed: list[bytes] = []
 
     def pack_and_damage(batch: Sequence[Message], receipt: int) -> bytes:

@@ -1,4 +1,4 @@
-"""The rules for reconnects: pauses, the queue, and what is logged and reported."""
+"""The rules for reconnects: delays, the queue, and what is logged and reported."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ LONG = (0.8, 1.2)
 
 def test_a_lost_stream_is_opened_again_at_once_but_only_once_a_second() -> None:
     policy = ReconnectPolicy()
-    assert [policy.on_connection_lost(now).pause for now in range(3)] == [NONE, SHORT, SHORT]
-    pauses = []
+    assert [policy.on_connection_lost(now).delay for now in range(3)] == [NONE, SHORT, SHORT]
+    delays = []
     for now in (5, 5.5, 6):
         policy.on_connected()
-        pauses.append(policy.on_connection_lost(now).pause)
-    assert pauses == [NONE, SHORT, NONE]
+        delays.append(policy.on_connection_lost(now).delay)
+    assert delays == [NONE, SHORT, NONE]
 
 
 def test_a_peer_is_down_from_the_second_failure_for_a_second() -> None:
@@ -70,14 +70,14 @@ def test_failures_and_dropped_messages_share_the_limit_for_reports() -> None:
     assert policy.on_refused(PeerRejected("no"), 0.5).report_unreachable
 
 
-def test_a_rejection_clears_the_queue_and_gets_no_long_pause() -> None:
+def test_a_rejection_clears_the_queue_and_gets_no_long_delay() -> None:
     """The peer may restart with an empty directory, and then listens only for a short time."""
     error = PeerRejected("another cluster")
     expected = Reaction((0.2, 0.25), clear_queue=True, report_unreachable=True, rejection=error)
     assert ReconnectPolicy().on_refused(error, 0) == expected
 
 
-def test_a_tls_failure_clears_the_queue_and_gets_the_long_pause() -> None:
+def test_a_tls_failure_clears_the_queue_and_gets_the_long_delay() -> None:
     expected = Reaction(LONG, clear_queue=True, report_unreachable=True, log=True)
     assert ReconnectPolicy().on_tls_failure("expired", 0) == expected
 
@@ -115,15 +115,15 @@ def test_a_denial_is_a_lost_connection_until_it_lasts_for_a_second() -> None:
     reactions = [policy.on_refused(error, now) for now in (0, 1, 1.5, 2)]
     assert [each.rejection for each in reactions] == [None, None, error, error]
     assert [each.clear_queue for each in reactions] == [False, False, True, True]
-    assert [each.pause for each in reactions] == [NONE, SHORT, SHORT, SHORT]
+    assert [each.delay for each in reactions] == [NONE, SHORT, SHORT, SHORT]
 
 
-def test_only_repeated_stream_errors_get_the_long_pause() -> None:
+def test_only_repeated_stream_errors_get_the_long_delay() -> None:
     policy, reactions = ReconnectPolicy(), []
     for now in (0, 4, 8, 13):
         reactions.append(policy.on_stream_error("damaged", now))
         policy.on_connected()
-    assert [each.pause for each in reactions] == [SHORT, LONG, LONG, SHORT]
+    assert [each.delay for each in reactions] == [SHORT, LONG, LONG, SHORT]
     assert all(each.clear_queue for each in reactions)
 
 

@@ -97,7 +97,7 @@ func runRound(inFlight int, seconds float64, write func() error) map[string]any 
 	}
 }
 
-// Serve executes commands until it gets "quit". benchmarks/pauses/node.py describes "try_write".
+// Serve executes commands until it gets "quit". benchmarks/downtime/node.py describes "try_write".
 func Serve(state func() State, write func() error) {
 	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	for {

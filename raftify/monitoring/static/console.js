@@ -12,7 +12,7 @@ const SECURITY = {
   secret: "Encrypted, with a secret.",
   tls: "Encrypted, with certificates.",
 };
-const SYMBOLS = { healthy: "✓", problem: "!", partial: "?", offline: "?", paused: "‖" };
+const SYMBOLS = { healthy: "✓", problem: "!", partial: "?", offline: "?", stopped: "‖" };
 
 const $ = (id) => document.getElementById(id);
 const copyOf = (id) => $(id).content.firstElementChild.cloneNode(true);
@@ -23,7 +23,7 @@ const number = (value) => (Number.isFinite(value) ? (value < 100 ? tenths : whol
 let points = [];
 let previous = null;
 let clockOffset = Infinity; // the browser's time minus the server's, in seconds
-let paused = false;
+let stopped = false;
 let silence;
 
 function duration(seconds) {
@@ -179,7 +179,7 @@ function showPlot(id, time) {
 }
 
 function showOffline() {
-  if (paused) return;
+  if (stopped) return;
   showSummary("offline", "No connection", `The server of this page, ${location.host}, does not answer. The values below are old.`);
 }
 
@@ -190,7 +190,7 @@ function onMessage({ data }) {
   const offset = Date.now() / 1000 - time;
   if (Math.abs(offset - clockOffset) > 2) clockOffset = offset;
   addSample(sample, time);
-  if (paused) return;
+  if (stopped) return;
   setText($("cluster"), status.cluster_id && `cluster ${status.cluster_id}`);
   showStatus(status, time);
   setText($("security"), SECURITY[status.security] ?? "");
@@ -212,11 +212,11 @@ function connect() {
   };
 }
 
-$("pause").onclick = () => {
-  paused = !paused;
-  setText($("pause"), paused ? "Resume" : "Pause");
+$("stop").onclick = () => {
+  stopped = !stopped;
+  setText($("stop"), stopped ? "Resume updates" : "Stop updates");
   clearTimeout(silence);
-  if (paused) showSummary("paused", "Paused", `The values below are from ${new Date().toLocaleTimeString()}.`);
+  if (stopped) showSummary("stopped", "Updates stopped", `The values below are from ${new Date().toLocaleTimeString()}.`);
   else silence = setTimeout(showOffline, SILENCE_MS);
 };
 $("theme").onclick = () => {

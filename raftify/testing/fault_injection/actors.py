@@ -132,7 +132,7 @@ class WorkloadClient(Actor):
     """A client that sends one operation after the other.
 
     It calls a random node, or a `RaftServiceClient` that finds the leader. Every call must end by
-    its deadline plus `GRACE`, unless the node was paused or its clock was wrong.
+    its deadline plus `GRACE`, unless the node was frozen or its clock was wrong.
     """
 
     def __init__(self, context: RunContext, name: str, *, spread_reads: bool = False) -> None:
@@ -237,7 +237,7 @@ class WorkloadClient(Actor):
 
     def _read_locally(self, node: SimulatedNode, operation: Any) -> None:
         """Read the state of `node`, which may be old."""
-        if not node.paused:
+        if not node.frozen:
             call = self.context.stale_reads.call(self.name, operation)
             call.ok(self.context.workload.read(node.machine, operation))
 

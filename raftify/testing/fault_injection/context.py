@@ -175,8 +175,8 @@ class MachineState:
             `NodeRemoved`.
         disk_lost: the disk was wiped or damaged. The machine must rejoin under a new node id.
         disk_errors_expected: the disk had errors, so the node may end with `StorageError`.
-        timing_fault_until: end of the last pause or clock fault. Responses may be late until then.
-        timing_faults: number of active pauses and clock faults.
+        timing_fault_until: end of the last freeze or clock fault. Responses may be late until then.
+        timing_faults: number of active freezes and clock faults.
         last_timing_fault_end: latest end of the faults that are no longer active.
     """
 
@@ -192,7 +192,7 @@ class MachineState:
     last_timing_fault_end: float = 0.0
 
     def has_timing_fault(self) -> bool:
-        """Return True if the node is paused or its clock is wrong."""
+        """Return True if the node is frozen or its clock is wrong."""
         return self.timing_faults > 0
 
     def begin_timing_fault(self) -> None:

@@ -210,14 +210,14 @@ async def shutdown(context: RunContext, random: Random) -> None:
         machine.reserved = False
 
 
-async def pause(context: RunContext, random: Random) -> None:
-    """Pause a process, often for longer than an election takes."""
+async def freeze(context: RunContext, random: Random) -> None:
+    """Freeze a process, often for longer than an election takes."""
     node = _pick_node(context, random)
-    if node.paused:
-        raise NotPossible(f"{node} is already paused")
+    if node.frozen:
+        raise NotPossible(f"{node} is already frozen")
     machine, start_count = context.machine_of(node), node.start_count
     machine.begin_timing_fault()
-    node.pause()
+    node.freeze()
     await sleep_until_end(
         context, random.choice([0.1, random.uniform(0.5, 3), random.uniform(3, 12)])
     )
@@ -232,9 +232,9 @@ async def starvation(context: RunContext, random: Random) -> None:
     machine = context.machine_of(node)
     seconds, end = random.choice([0.05, 0.2]), context.now + random.uniform(4, 12)
     machine.begin_timing_fault()
-    while context.now < end and node.running and not (node.paused or context.over):
-        start_count = node.start_count  # the node can restart between two pauses
-        node.pause()
+    while context.now < end and node.running and not (node.frozen or context.over):
+        start_count = node.start_count  # the node can restart between two freezes
+        node.freeze()
         await sleep_until_end(context, seconds)
         if node.start_count != start_count:
             break
@@ -337,7 +337,7 @@ async def stalled_disk(context: RunContext, random: Random) -> None:
 def _ignores_stalled_disk(context: RunContext, node: SimulatedNode) -> bool:
     """Return True if `node` leads healthy voters with a stalled disk, and has tried no transfer."""
     max_stall = context.cluster.config_of(node).disk_stall_timeout
-    if node.paused or node.write_stalled_seconds() <= max_stall or not node.raft.is_leader():
+    if node.frozen or node.write_stalled_seconds() <= max_stall or not node.raft.is_leader():
         return False
     runtime = node.runtime
     conf, health = runtime.state.membership.conf_state, runtime.context.health
@@ -383,7 +383,7 @@ async def small_lmdb_map(context: RunContext, random: Random) -> None:
     """Restart a node with an LMDB map that is too small for its log, later with a larger one."""
     node = _pick_node(context, random)
     machine, old_config = context.machine_of(node), node.config
-    if machine.reserved or machine.disk_lost or node.paused:
+    if machine.reserved or machine.disk_lost or node.frozen:
         raise NotPossible(f"{node} cannot be stopped now")
     machine.disk_errors_expected = machine.reserved = True
     machine.stop_count += 1
@@ -409,7 +409,7 @@ NETWORK_FAULTS = (
 
 PROCESS_FAULTS = (
     crash, crash, crash, crash_at_await, crash_at_await, crash_at_await, crash_during_write,
-    crash_during_write, power_failure_of_all_nodes, shutdown, shutdown, pause, pause, clock_skew,
+    crash_during_write, power_failure_of_all_nodes, shutdown, shutdown, freeze, freeze, clock_skew,
     slow_state_machine, starvation,
 )  # fmt: skip
 

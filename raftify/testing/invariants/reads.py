@@ -135,7 +135,7 @@ class LeaseEndsWithTransfer(Invariant):
 
     Raft thesis 6.4.1: the target campaigns immediately, although the lease assumes that no election
     starts within an election timeout. If this holds, at most one leader has a lease, provided that
-    the clocks run at the same rate and no node is paused or disconnected for longer than an
+    the clocks run at the same rate and no node is frozen or disconnected for longer than an
     election timeout (see `ReadOnlyOption`).
     """
 

@@ -10,7 +10,7 @@ arrive. A second or two later, node 2 gives up the connection. Its calls end wit
 `ProposalStream` fails both proposals with OutcomeUnknown.
 
 There are no keepalive pings. So a connection without traffic survives a cut link, and a connection
-to a paused process stays open. The calls on it end by their deadlines.
+to a frozen process stays open. The calls on it end by their deadlines.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class End:
     def _retransmit(self) -> None:
         """End the stall if the link works again.
 
-        The kernel does that also for a paused process, and after `close`. So a request can arrive
+        The kernel does that also for a frozen process, and after `close`. So a request can arrive
         after its caller has given up.
         """
         if not self.other.is_open:

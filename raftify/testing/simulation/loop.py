@@ -2,7 +2,7 @@
 
 If no callback is ready, the time jumps to the next timer. A process can be killed between any two
 of its callbacks, that is at every `await`. None of its code runs afterwards, not even `finally` and
-`except` blocks, as after `kill -9`. A process can also be paused, as by SIGSTOP, and its clock can
+`except` blocks, as after `kill -9`. A process can also be frozen, as by SIGSTOP, and its clock can
 run fast, run slow, or jump.
 
 The order of callbacks is deterministic: it does not depend on real time, hash values or memory
@@ -102,14 +102,14 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         process.callbacks_until_crash, process.on_crash = callbacks, crash
         process.update_needs_check()
 
-    def pause(self, process: Process) -> None:
+    def freeze(self, process: Process) -> None:
         """Hold back the callbacks of `process` until `resume`. Its clock continues to run."""
-        process.paused = True
+        process.frozen = True
         process.update_needs_check()
 
     def resume(self, process: Process) -> None:
-        """Continue a paused process. The callbacks that were held back run in their order."""
-        process.paused = False
+        """Continue a frozen process. The callbacks that were held back run in their order."""
+        process.frozen = False
         process.update_needs_check()
         self._ready.extend(process.held_callbacks)
         process.held_callbacks.clear()
@@ -320,7 +320,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Return True if `handle` may run now. Otherwise, hold it back or drop it."""
         if not process.alive:
             return False
-        if process.paused:
+        if process.frozen:
             process.held_callbacks.append(handle)
             return False
         if process.callbacks_until_crash is not None:

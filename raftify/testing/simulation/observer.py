@@ -117,7 +117,7 @@ class NodeView(Protocol):
 
     @property
     def running(self) -> bool:
-        """Return True if a process runs on the node, paused or not."""
+        """Return True if a process runs on the node, frozen or not."""
         ...
 
     @property

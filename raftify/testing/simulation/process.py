@@ -25,7 +25,7 @@ _MAX_CLOSE_ATTEMPTS = 100
 
 
 class Process:
-    """A group of callbacks that are paused and killed together.
+    """A group of callbacks that are frozen and killed together.
 
     Only `SimulatedLoop` creates processes and changes their state.
     """
@@ -33,14 +33,14 @@ class Process:
     def __init__(self, name: str) -> None:
         self.name = name
         self.alive = True
-        self.paused = False
+        self.frozen = False
         #: Number of callbacks that still run before `on_crash` is called; None for no crash.
         self.callbacks_until_crash: int | None = None
         self.on_crash: Callable[[], None] | None = None
-        #: Callbacks that became ready while the process was paused.
+        #: Callbacks that became ready while the process was frozen.
         self.held_callbacks: deque[asyncio.Handle] = deque()
         #: True if the loop must check the state of the process before each of its callbacks: it is
-        #: dead or paused, or a crash is scheduled. Keeps the common case fast.
+        #: dead or frozen, or a crash is scheduled. Keeps the common case fast.
         self.needs_check = False
         self.rate = 1.0
         self._offset = 0.0
@@ -50,7 +50,7 @@ class Process:
         self.context.run(CURRENT.set, self)
 
     def __repr__(self) -> str:
-        state = "dead" if not self.alive else "paused" if self.paused else "running"
+        state = "dead" if not self.alive else "frozen" if self.frozen else "running"
         return f"<process {self.name}, {state}>"
 
     def run(self, function: Callable[..., T], *args: Any) -> T:
@@ -64,7 +64,7 @@ class Process:
 
     def update_needs_check(self) -> None:
         """Update `needs_check` after a change of the state."""
-        self.needs_check = not self.alive or self.paused or self.callbacks_until_crash is not None
+        self.needs_check = not self.alive or self.frozen or self.callbacks_until_crash is not None
 
     # -- clock ------------------------------------------------------------------------------
 

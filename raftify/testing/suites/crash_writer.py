@@ -38,14 +38,14 @@ _MAX_SECONDS_UNTIL_KILL: Final = 1.0
 
 @contextmanager
 def killed_writers(
-    suite: type[Cases], directory: Path, *, pause: bool
+    suite: type[Cases], directory: Path, *, stops: bool
 ) -> Iterator[Callable[[int, int], int]]:
     """Yield `run(first_seed, steps)`, which starts a writer and kills it after at least `steps`.
 
-    With `pause`, the writer stops writing after `steps` steps and waits for the signal. `run`
+    With `stops`, the writer stops writing after `steps` steps and waits for the signal. `run`
     returns the seed of the last step that the writer reported as completed.
     """
-    arguments = json.dumps([class_reference(suite), str(directory), pause])
+    arguments = json.dumps([class_reference(suite), str(directory), stops])
     with subprocess.Popen(  # noqa: S603 - our own module
         [sys.executable, "-Pm", __name__, arguments],
         stdin=subprocess.PIPE,
@@ -72,11 +72,11 @@ def killed_writers(
 
 def _launch_writers(arguments: str) -> None:
     """Run a writer for each line of the input, and print its last seed."""
-    reference, directory, pause = json.loads(arguments)
+    reference, directory, stops = json.loads(arguments)
     suite: type[Cases] = load_class(reference)
     for line in sys.stdin:
         first_seed, steps = map(int, line.split())
-        seeds = range(first_seed, first_seed + steps) if pause else itertools.count(first_seed)
+        seeds = range(first_seed, first_seed + steps) if stops else itertools.count(first_seed)
         reports, to_reports = os.pipe()
         writer = os.fork()
         if writer == 0:
@@ -89,7 +89,7 @@ def _launch_writers(arguments: str) -> None:
         os.close(to_reports)
         with os.fdopen(reports, "rb", buffering=0) as pipe:
             try:
-                output = _wait_for_steps(pipe, steps, random.Random(first_seed), pause=pause)
+                output = _wait_for_steps(pipe, steps, random.Random(first_seed), stops=stops)
             finally:
                 os.kill(writer, signal.SIGKILL)
                 os.waitpid(writer, 0)
@@ -107,17 +107,17 @@ def _write(storage: StableStorage, seeds: Iterable[int], to_reports: int) -> Non
     sys.stdin.read()
 
 
-def _wait_for_steps(pipe: BinaryIO, steps: int, rng: random.Random, *, pause: bool) -> bytes:
+def _wait_for_steps(pipe: BinaryIO, steps: int, rng: random.Random, *, stops: bool) -> bytes:
     """Return the reports of a writer when it is time to kill it."""
     output, started = b"", monotonic()
-    while output.count(b"\n") < steps + pause:
+    while output.count(b"\n") < steps + stops:
         part = pipe.read(rng.randint(1, 4096))
         if not part:
             sys.exit("the writer ended before it was killed")
         if not output:
             started = monotonic()
         output += part
-    if not pause:
+    if not stops:
         # Directly after a report, the next step has hardly started. Wait for a random time, so that
         # the kill hits any part of a step.
         step_seconds = (monotonic() - started) / steps

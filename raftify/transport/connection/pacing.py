@@ -6,18 +6,18 @@ notice that: HTTP/2 limits only the unread bytes, and thousands of small message
 limit. Without pacing, 60 writes per second would wait ever longer, until all of them time out.
 
 So the receiver returns *receipts* (`Receipts`). A receipt is the number of batches that it has read
-on this stream. While receipts are late, the sender pauses between two batches (`Pacer`). Its items
+on this stream. While receipts are late, the sender waits between two batches (`Pacer`). Its items
 collect in its queue, and the next batch contains all of them.
 
 Example: a follower reads one batch in 40 ms. Six batches have no receipt, and the receipt is 240 ms
-late. So the leader pauses for 40 ms, and the number of unread batches no longer grows.
+late. So the leader waits for 40 ms, and the number of unread batches no longer grows.
 
 Invariants:
 
-- A sender does not pause if its receiver keeps up and a round trip takes less than 25 ms.
-- A sender pauses only while the receiver owes a receipt. Each receipt can end the pause.
-- No pause follows a full batch, because a pause would not make the next batch larger.
-- A message with only a receipt is no batch. It does not wait for a pause, and gets no receipt.
+- A sender does not wait if its receiver keeps up and a round trip takes less than 25 ms.
+- A sender waits only while the receiver owes a receipt. Each receipt can end the delay.
+- No delay follows a full batch, because a delay would not make the next batch larger.
+- A message with only a receipt is no batch. It is never delayed, and gets no receipt.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _RECEIPT_DELAY: Final = 0.025
 #: Seconds after which the sender regards a receipt as late.
 _LATE_AFTER: Final = 2 * _RECEIPT_DELAY
 #: A stream with late receipts settles at about this many batches without a receipt. More would wait
-#: longer at a slow receiver. Fewer would cause longer pauses for a distant one.
+#: longer at a slow receiver. Fewer would cause longer delays for a distant one.
 _TARGET_BATCHES: Final = 6
 #: The sender keeps the times of at most this many batches, because a receiver may send no receipt.
 _MAX_TIMES: Final = 256
@@ -88,16 +88,16 @@ class Pacer:
     """Decides when the sender of one stream may write its next batch. No method waits.
 
     Args:
-        wake: is called when `is_paused` becomes False.
-        max_pause: the longest time between two batches, in seconds.
+        wake: is called when `is_delayed` becomes False.
+        max_delay: the longest time between two batches, in seconds.
     """
 
-    def __init__(self, wake: Callable[[], None], max_pause: float = math.inf) -> None:
+    def __init__(self, wake: Callable[[], None], max_delay: float = math.inf) -> None:
         #: The owner must not write a batch now.
-        self.is_paused = False
+        self.is_delayed = False
         self._wake = wake
         self._loop = asyncio.get_running_loop()
-        self._max_pause = max_pause
+        self._max_delay = max_delay
         self._sent = 0
         #: When each batch without a receipt was sent, oldest first.
         self._times: deque[float] = deque(maxlen=_MAX_TIMES)
@@ -111,7 +111,7 @@ class Pacer:
         self._sent += 1
         self._times.append(self._loop.time())
         if not is_full and len(self._times) >= _RECEIPT_BATCHES:
-            self._update_pause()
+            self._update_delay()
 
     def on_receipt(self, receipt: int) -> None:
         """Record that the receiver has read the first `receipt` batches."""
@@ -121,15 +121,15 @@ class Pacer:
         self._last_lateness = self._lateness()
         while len(self._times) > unread:
             self._times.popleft()
-        if self.is_paused:
-            self._update_pause()
+        if self.is_delayed:
+            self._update_delay()
 
     def resume(self) -> None:
-        """End the current pause. Call it also at the end of the stream, to cancel the timer."""
+        """End the current delay. Call it also at the end of the stream, to cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            self.is_paused = False
+            self.is_delayed = False
             self._wake()
 
     def reset(self) -> None:
@@ -145,17 +145,17 @@ class Pacer:
             return 0.0
         return max(self._loop.time() - self._times[_RECEIPT_BATCHES - 1] - _LATE_AFTER, 0.0)
 
-    def _update_pause(self) -> None:
-        """Start, change or end the pause after the last batch."""
+    def _update_delay(self) -> None:
+        """Start, change or end the delay after the last batch."""
         unread = len(self._times)
         lateness = max(self._lateness(), self._last_lateness)
         if unread < _RECEIPT_BATCHES or not lateness:
             self.resume()
             return
-        # The receiver needs about `lateness / unread` for each batch. The pause equals that time at
+        # The receiver needs about `lateness / unread` for each batch. The delay equals that time at
         # the target. It is longer above the target, so that the receiver catches up.
-        pause = lateness / unread * (unread / _TARGET_BATCHES) ** 2
+        delay = lateness / unread * (unread / _TARGET_BATCHES) ** 2
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_at(self._times[-1] + min(pause, self._max_pause), self.resume)
-        self.is_paused = True
+        self._timer = self._loop.call_at(self._times[-1] + min(delay, self._max_delay), self.resume)
+        self.is_delayed = True

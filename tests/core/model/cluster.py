@@ -120,7 +120,7 @@ class Cluster:
         return bits
 
     def _running(self, state: State) -> list[SavedNode]:
-        return [node for node in state.nodes if node.id not in self._scope.paused]
+        return [node for node in state.nodes if node.id not in self._scope.frozen]
 
     def _free_moves(self, node: SavedNode, network: int) -> tuple[int, list[Move]]:
         """Return the messages of the unlimited events that do not change `node`, and the others."""

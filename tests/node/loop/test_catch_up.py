@@ -83,7 +83,7 @@ async def test_a_snapshot_keeps_the_entries_that_are_being_sent(cluster: Simulat
 
 
 @simulated(raft_config=SETTINGS)
-async def test_a_compaction_during_a_pause_leads_to_a_snapshot(cluster: SimulatedCluster) -> None:
+async def test_a_compaction_during_a_hold_leads_to_a_snapshot(cluster: SimulatedCluster) -> None:
     leader, late = await leader_and_late(cluster)
     while tally(late).counts.total() < 50:
         await leader.raft.propose(ENTRY)

@@ -59,7 +59,7 @@ async def test_waiting_heartbeats_precede_the_tick_after_a_frozen_process(
 ) -> None:
     leader, frozen = await cluster.leader(), await follower(cluster)
     roles = set()
-    frozen.pause()
+    frozen.freeze()
     await asyncio.sleep(3)
     frozen.resume()
     for _ in range(300):

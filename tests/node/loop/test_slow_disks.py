@@ -112,7 +112,7 @@ async def test_a_transfer_to_a_silent_voter_ends(cluster: SimulatedCluster) -> N
         node.disk_latency = 1.0
     for entry in (b"a", b"b", b"c", b"d"):
         await leader.raft.propose(entry)
-    target.pause()
+    target.freeze()
     began = cluster.now
     with pytest.raises(OutcomeUnknown, match="did not become leader"):
         await leader.raft.admin.transfer_leader(target.id, timeout=15)

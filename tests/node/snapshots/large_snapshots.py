@@ -80,7 +80,7 @@ class BigBytes(Big):
 
     def __init__(self) -> None:
         super().__init__()
-        # `snapshot` pauses `apply` for about 0.5 s per 100 MiB on an idle machine. After a pause
+        # `snapshot` stalls `apply` for about 0.5 s per 100 MiB on an idle machine. After a stall
         # of half an election timeout, a leader transfers its leadership before the next snapshot.
         # That is intended, but a test could not distinguish it from missing heartbeats.
         vars(turns).update(_SHORT=math.inf)

@@ -73,7 +73,7 @@ class RunContext:
             raise NotRecovered(f"no new leader besides {names}: {states}") from None
 
     def stop(self, machine: Machine) -> None:
-        """Pause the node with SIGSTOP."""
+        """Freeze the node with SIGSTOP."""
         os.kill(machine.node.pid, signal.SIGSTOP)
 
     def resume(self, machine: Machine) -> None:

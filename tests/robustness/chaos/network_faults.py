@@ -84,7 +84,7 @@ async def slow_links(context: RunContext) -> None:
 async def resets(context: RunContext) -> None:
     """Reset the connections of one machine so often that some break just after their handshake.
 
-    The node is paused during each reset, so its event loop sees the changes of a connection late.
+    The node is frozen during each reset, so its event loop sees the changes of a connection late.
     """
     machine = await context.leader_or_any()
     loop = asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""Process faults: nodes are killed, paused, restarted or replaced."""
+"""Process faults: nodes are killed, frozen, restarted or replaced."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ async def kill_repeatedly(context: RunContext) -> None:
         await context.cluster.start(victim)
 
 
-async def pause_leader(context: RunContext) -> None:
-    """Pause the leader with SIGSTOP until another node is leader, then resume it."""
+async def freeze_leader(context: RunContext) -> None:
+    """Freeze the leader with SIGSTOP until another node is leader, then resume it."""
     leader = await context.cluster.leader()
     context.stop(leader)
     try:
@@ -44,8 +44,8 @@ async def pause_leader(context: RunContext) -> None:
         context.resume(leader)
 
 
-async def pause_others(context: RunContext) -> None:
-    """Pause a minority of the followers with SIGSTOP, then resume them."""
+async def freeze_others(context: RunContext) -> None:
+    """Freeze a minority of the followers with SIGSTOP, then resume them."""
     leader = await context.cluster.leader()
     count = (len(context.machines()) - 1) // 2
     victims = context.random.sample(context.others(leader), count)

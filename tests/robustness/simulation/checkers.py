@@ -80,7 +80,7 @@ class LeaderTaskChecker(Actor, Observer):
         facade, process = node.facade, node.process
         if self.context.is_lost(node.id):
             return
-        if facade is None or process is None or node.paused or node.runtime.state.has_ended():
+        if facade is None or process is None or node.frozen or node.runtime.state.has_ended():
             return
         if start_count != node.start_count:
             callbacks = TaskCallbacks(self, node, Random(self._random.getrandbits(64)))

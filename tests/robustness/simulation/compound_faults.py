@@ -191,38 +191,38 @@ async def leader_in_minority(context: RunContext, random: Random) -> None:
         await partition
 
 
-async def pause_across_elections(context: RunContext, random: Random) -> None:
-    """Pause a node while its leader is isolated and another leader is elected.
+async def freeze_across_elections(context: RunContext, random: Random) -> None:
+    """Freeze a node while its leader is isolated and another leader is elected.
 
-    After the pause, the node receives the messages of both leaders at once, and its earlier writes
-    are complete. If the other nodes have no quorum for an election, the leader itself is paused.
+    After the freeze, the node receives the messages of both leaders at once, and its earlier writes
+    are complete. If the other nodes have no quorum for an election, the leader itself is frozen.
     """
     leader = context.require_leader()
-    others = [node for node in context.running() if node is not leader and not node.paused]
+    others = [node for node in context.running() if node is not leader and not node.frozen]
     if not others:
         raise NotPossible("there is no other node")
     node = leader if len(others) < 3 else random.choice([leader, *others])
     machine, start_count = context.machine_of(node), node.start_count
     rest = [other.name for other in others if other is not node]
-    # A paused leader must receive the messages of its successor after the pause.
+    # A frozen leader must receive the messages of its successor after the freeze.
     links = [(leader.name, other) for other in rest]
     links += [] if node is leader else [(other, leader.name) for other in rest]
     node.disk_latency = random.choice([0.001, 0.05, 0.3])
     machine.begin_timing_fault()
     try:
         if node is not leader and random.random() < 0.5:
-            node.pause()
+            node.freeze()
         await propose_many(context, random, leader, 0.01)
         seconds = random.uniform(2, 6) * context.election_timeout(leader)
         partition = asyncio.create_task(block(context, links, seconds), name="partition")
         await asyncio.sleep(0)
         await _propose_some(context, random, leader)
-        if node.start_count == start_count and not node.paused:
-            # The pause may begin before, during or after the disk write of these entries.
+        if node.start_count == start_count and not node.frozen:
+            # The freeze may begin before, during or after the disk write of these entries.
             await propose_many(context, random, leader, 0.01)
             await asyncio.sleep(random.uniform(0, node.disk_latency))
             if node.start_count == start_count:
-                node.pause()
+                node.freeze()
             await asyncio.sleep(random.choice([0, node.disk_latency]))
             if node is not leader:
                 await _propose_some(context, random, leader)
@@ -329,7 +329,7 @@ COMPOUND_FAULTS: tuple[CompoundFault, ...] = (
     restart_with_slow_disk,
     interrupted_snapshot,
     leader_in_minority,
-    pause_across_elections,
+    freeze_across_elections,
     duplicate_snapshot,
     # Twice, because few other faults store a new term and replace entries in one write.
     isolated_leader_with_stalled_disk,

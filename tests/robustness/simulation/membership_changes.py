@@ -250,8 +250,8 @@ class MembershipNemesis(Actor):
 
     async def _leave(self) -> None:
         node, _ = self._node(), self._several_voters()
-        if node.paused:
-            raise NotPossible(f"{node} is paused")
+        if node.frozen:
+            raise NotPossible(f"{node} is frozen")
         node_id = node.id
         if await leave(self.context, node):
             self._maybe_destroy(node_id)
@@ -512,8 +512,8 @@ async def remove_without_quorum_ack(context: RunContext, random: Random, *, leav
         raise NotPossible("there are too few voters")
     random.shuffle(others)
     removed, slow = others[0], others[1 : 1 + len(others) // 2]
-    if leaves and removed.paused:
-        raise NotPossible(f"{removed} is paused")
+    if leaves and removed.frozen:
+        raise NotPossible(f"{removed} is frozen")
     stalled = [(node, node.start_count) for node in slow]
     for node in slow:
         node.stall()

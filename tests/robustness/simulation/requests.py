@@ -185,7 +185,7 @@ async def _restart_with_new_config(
 
 def _can_restart(context: RunContext, node: SimulatedNode) -> bool:
     machine, is_member = context.machine_of(node), node.id in context.cluster.nodes
-    is_available = not (machine.reserved or machine.disk_lost or node.paused)
+    is_available = not (machine.reserved or machine.disk_lost or node.frozen)
     return is_member and node.running and is_available
 
 
@@ -216,7 +216,7 @@ def _draw_write(context: RunContext, random: Random, client: str) -> tuple[Any, 
 async def write_without_waiting(context: RunContext, random: Random) -> None:
     """Propose an entry and do not wait. Most of these calls record their result later."""
     node = context.pick_node(random)
-    if node.process is None or node.facade is None or node.paused:
+    if node.process is None or node.facade is None or node.frozen:
         raise NotPossible(f"{node} accepts no calls")
     operation, data, call = _draw_write(context, random, "nowait")
 

@@ -18,10 +18,10 @@ from raftify.testing.simulation.observer import NodeView, Observer
 from tests.robustness.simulation.compound_faults import (
     CompoundFault,
     duplicate_snapshot,
+    freeze_across_elections,
     interrupted_snapshot,
     isolated_leader_with_stalled_disk,
     leader_in_minority,
-    pause_across_elections,
     restart_with_slow_disk,
     snapshot_during_change,
 )
@@ -168,10 +168,10 @@ def test_minority_receives_snapshot_that_replaces_its_entries() -> None:
     assert counter.snapshot_over_conflict >= 2
 
 
-def test_paused_node_receives_messages_of_both_leaders_at_once() -> None:
+def test_frozen_node_receives_messages_of_both_leaders_at_once() -> None:
     counter = MessageCounter()
     for seed in range(12):
-        assert run_fault(pause_across_elections, seed, counter, size=5) == []
+        assert run_fault(freeze_across_elections, seed, counter, size=5) == []
         if counter.replaced_unwritten >= 3:
             break
     assert counter.replaced_unwritten >= 3

@@ -214,7 +214,7 @@ class WatchClient(Actor):
             context.fail(f"{node} returned the id {report.node_id}")
 
     def _had_no_fault(self, node: SimulatedNode, start_count: int, since: float) -> bool:
-        """Return True if the same process runs, was never paused, and had a correct clock."""
+        """Return True if the same process runs, was never frozen, and had a correct clock."""
         machine = self.context.machine_of(node)
         is_same_process = node.running and node.start_count == start_count
         return (

@@ -83,7 +83,7 @@ storage = LmdbStorage.create(sys.argv[1])
 if os.fork() == 0:
     print(os.getpid(), flush=True)
     os.kill(os.getppid(), signal.SIGKILL)
-signal.pause()
+signal.freeze()
 """
 
 

@@ -21,7 +21,7 @@ BAD_NETWORK = LinkConditions(jitter=0.01, loss=0.03, duplicate=0.03, reorder=0.1
 
 
 async def scenario(cluster: SimulatedCluster) -> None:
-    """Write continuously during crashes, pauses, network faults and joins. Then converge."""
+    """Write continuously during crashes, freezes, network faults and joins. Then converge."""
     await cluster.start(3)
     random, stopped = cluster.random, False
 
@@ -42,7 +42,7 @@ async def scenario(cluster: SimulatedCluster) -> None:
     second.set_clock(rate=1.2, jump=3)
     await first.ended()
     first.start()
-    third.pause()
+    third.freeze()
     await asyncio.sleep(2)
     third.resume()
     cluster.network.cut(first.name, second.name)

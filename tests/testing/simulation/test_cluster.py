@@ -251,7 +251,7 @@ def test_a_wiped_node_is_rejected_under_its_old_id_and_joins_under_a_new_one() -
     simulate(scenario, machine=Tally, seed=3)
 
 
-def test_a_leader_steps_down_if_its_disk_is_stalled_or_it_is_paused() -> None:
+def test_a_leader_steps_down_if_its_disk_is_stalled_or_it_is_frozen() -> None:
     async def scenario(cluster: SimulatedCluster[Tally]) -> None:
         await cluster.start(3)
         leader = await cluster.leader()
@@ -262,7 +262,7 @@ def test_a_leader_steps_down_if_its_disk_is_stalled_or_it_is_paused() -> None:
         with pytest.raises(OutcomeUnknown):
             await call
         second = await cluster.leader()
-        second.pause()
+        second.freeze()
         third = await cluster.leader()
         assert third is not second
         second.resume()

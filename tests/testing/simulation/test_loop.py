@@ -1,4 +1,4 @@
-"""`SimulatedLoop`: virtual time, and processes that are killed, paused, or have wrong clocks."""
+"""`SimulatedLoop`: virtual time, and processes that are killed, frozen, or have wrong clocks."""
 
 from __future__ import annotations
 
@@ -180,7 +180,7 @@ def test_a_crash_can_happen_at_every_await(callbacks: int) -> None:
     assert log == list(range(callbacks))
 
 
-def test_callbacks_of_a_paused_process_run_in_order_after_resume() -> None:
+def test_callbacks_of_a_frozen_process_run_in_order_after_resume() -> None:
     log: list[tuple[str, float]] = []
 
     async def main(loop: SimulatedLoop) -> None:
@@ -193,14 +193,14 @@ def test_callbacks_of_a_paused_process_run_in_order_after_resume() -> None:
         for name, seconds in (("c", 3.0), ("a", 1.0), ("b", 2.0), ("d", 9.0)):
             process.run(lambda n=name, s=seconds: loop.create_task(tick(n, s)))
         await asyncio.sleep(0)  # lets the tasks set their timers
-        loop.pause(process)
+        loop.freeze(process)
         await asyncio.sleep(5)
         assert log == []
         loop.resume(process)
         await asyncio.sleep(5)
 
     run(main)
-    # The clock continued during the pause, as it does after SIGSTOP.
+    # The clock continued during the freeze, as it does after SIGSTOP.
     assert log == [("a", 5.0), ("b", 5.0), ("c", 5.0), ("d", 9.0)]
 
 

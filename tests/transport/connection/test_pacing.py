@@ -35,7 +35,7 @@ async def latencies(read_seconds: Callable[[int], float], distance: float = 0) -
     unsent: list[float] = []
 
     def send() -> None:
-        if unsent and not pacer.is_paused:
+        if unsent and not pacer.is_delayed:
             loop.call_later(distance, unread.put_nowait, unsent.copy())
             unsent.clear()
             pacer.on_batch(is_full=False)
@@ -68,19 +68,19 @@ async def test_the_latency_of_a_slow_receiver_settles(seconds: float) -> None:
 
 @pytest.mark.slow
 @virtual_time
-async def test_a_near_receiver_that_keeps_up_causes_no_pause() -> None:
+async def test_a_near_receiver_that_keeps_up_causes_no_delay() -> None:
     assert max(await latencies(lambda _: 0, distance=0.01)) == pytest.approx(0.01, abs=1e-4)
 
 
 @virtual_time
-async def test_a_distant_receiver_causes_pauses_of_less_than_a_fifth_of_a_round_trip() -> None:
+async def test_a_distant_receiver_causes_delays_of_less_than_a_fifth_of_a_round_trip() -> None:
     result = await latencies(lambda _: 0, distance=0.1)
     assert max(result[2000:]) < 0.1 + 0.2 / 5
 
 
 @pytest.mark.slow
 @virtual_time
-async def test_the_pauses_end_soon_after_a_stall_of_the_receiver() -> None:
+async def test_the_delays_end_soon_after_a_stall_of_the_receiver() -> None:
     result = await latencies(lambda delivered: 3 if delivered == 1000 else 0)
     assert result[1000] == pytest.approx(3, abs=0.01)
     assert max(result[4100:]) < 0.001
@@ -88,24 +88,24 @@ async def test_the_pauses_end_soon_after_a_stall_of_the_receiver() -> None:
 
 @pytest.mark.parametrize("is_full", [False, True])
 @virtual_time
-async def test_no_pause_follows_a_full_batch(is_full: bool) -> None:
+async def test_no_delay_follows_a_full_batch(is_full: bool) -> None:
     pacer = Pacer(lambda: None)
     for _ in range(4):
         await asyncio.sleep(1)
         pacer.on_batch(is_full=is_full)
-    assert pacer.is_paused is not is_full
+    assert pacer.is_delayed is not is_full
 
 
 @virtual_time
-async def test_a_pause_ends_at_its_limit_without_a_receipt() -> None:
-    pacer = Pacer(lambda: None, max_pause=0.5)
-    pauses = 0
+async def test_a_delay_ends_at_its_limit_without_a_receipt() -> None:
+    pacer = Pacer(lambda: None, max_delay=0.5)
+    delays = 0
     for _ in range(20):
         pacer.on_batch(is_full=False)
-        pauses += pacer.is_paused
+        delays += pacer.is_delayed
         await asyncio.sleep(0.501)
-        assert not pacer.is_paused
-    assert pauses
+        assert not pacer.is_delayed
+    assert delays
 
 
 @virtual_time
@@ -116,14 +116,14 @@ async def test_the_counts_begin_again_with_a_new_stream() -> None:
             await asyncio.sleep(1)
             pacer.on_batch(is_full=False)
             receipts.on_read(number)
-        assert (pacer.is_paused, receipts.is_due) == (True, True)
+        assert (pacer.is_delayed, receipts.is_due) == (True, True)
         pacer.on_receipt(receipts.take())
-        assert not pacer.is_paused
+        assert not pacer.is_delayed
         pacer.reset()
 
 
 async def numbers() -> AsyncIterator[int]:
-    """Yield `ITEMS` numbers so slowly that a sender without pauses writes each one alone."""
+    """Yield `ITEMS` numbers so slowly that a sender without delays writes each one alone."""
     for number in range(ITEMS):
         await asyncio.sleep(0.002)
         yield number

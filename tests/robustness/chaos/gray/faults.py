@@ -28,7 +28,7 @@ class Testbed(Protocol):
     async def status(self) -> list[Problem]: ...
     async def kill(self, name: str) -> None: ...
     async def set_link(self, source: str, target: str, conditions: LinkConditions) -> None: ...
-    async def set_paused(self, name: str, *, is_paused: bool) -> None: ...
+    async def set_frozen(self, name: str, *, is_frozen: bool) -> None: ...
     async def block_apply(self, name: str) -> None: ...
     async def move_wall_clock(self, name: str, seconds: float) -> None: ...
 
@@ -78,8 +78,8 @@ async def flap(bed: Testbed, name: str) -> None:
 
 async def starve(bed: Testbed, name: str) -> None:
     while True:
-        for is_paused, seconds in (True, 0.19), (False, 0.02):
-            await bed.set_paused(name, is_paused=is_paused)
+        for is_frozen, seconds in (True, 0.19), (False, 0.02):
+            await bed.set_frozen(name, is_frozen=is_frozen)
             await asyncio.sleep(seconds)
 
 
@@ -103,7 +103,7 @@ _OF_ANY_MEMBER = (
     Fault("flapping link", flap, _LOSS),
     Fault("starved", starve, "is starved"),
     Fault("blocked event loop", lambda bed, name: bed.block_loop(name, 0.05), "is starved"),
-    Fault("frozen", lambda bed, name: bed.set_paused(name, is_paused=True), "does not answer"),
+    Fault("frozen", lambda bed, name: bed.set_frozen(name, is_frozen=True), "does not answer"),
 )
 FAULTS = (
     *_OF_ANY_MEMBER,

@@ -69,8 +69,8 @@ class Processes:
     async def set_link(self, source: str, target: str, conditions: LinkConditions) -> None:
         await self._network.set_link(self._machine(source), self._machine(target), conditions)
 
-    async def set_paused(self, name: str, *, is_paused: bool) -> None:
-        os.kill(self._members[name].pid, signal.SIGSTOP if is_paused else signal.SIGCONT)
+    async def set_frozen(self, name: str, *, is_frozen: bool) -> None:
+        os.kill(self._members[name].pid, signal.SIGSTOP if is_frozen else signal.SIGCONT)
 
     async def block_apply(self, name: str) -> None:
         await self._members[name].call("block_apply")

@@ -17,7 +17,7 @@ from tests.support.simulation import FEW_HEARTBEATS, simulated
 
 pytestmark = pytest.mark.slow
 
-PAUSE = 3.0
+STALL = 3.0
 ELECTION_TIMEOUT = 1.0
 
 
@@ -31,7 +31,7 @@ class SlowSnapshots(Tally):
         self.running.append(self)
         SlowSnapshots.most_at_once = max(SlowSnapshots.most_at_once, len(self.running))
         try:
-            await asyncio.sleep(PAUSE)
+            await asyncio.sleep(STALL)
             return await super().snapshot()
         finally:
             self.running.remove(self)
@@ -127,7 +127,7 @@ async def test_a_replaced_machine_does_not_wait_for_its_own_turn(
     SlowSnapshots.running.clear()
     began = asyncio.get_running_loop().time()
     await start(replaced)
-    assert asyncio.get_running_loop().time() - began < 3 * PAUSE
+    assert asyncio.get_running_loop().time() - began < 3 * STALL
 
 
 @with_slow_snapshots(snapshot_entries=5)
@@ -140,8 +140,8 @@ async def test_all_members_take_snapshots_under_constant_load(cluster: Simulated
 
 
 @with_slow_snapshots(snapshot_entries=100)
-async def test_a_member_joins_after_a_restart_without_a_pause(cluster: SimulatedCluster) -> None:
-    """The leader needs a snapshot for it. The last one contains how long its pause was."""
+async def test_a_member_joins_after_a_restart_without_a_stall(cluster: SimulatedCluster) -> None:
+    """The leader needs a snapshot for it. The last one contains how long its stall was."""
     leader = await cluster.leader()
     await asyncio.gather(*(leader.raft.propose(b"x") for _ in range(100)))
     await asyncio.gather(
@@ -220,7 +220,7 @@ async def test_the_leader_does_not_stay_for_a_follower_that_always_lags(
     slow, other = [node for node in cluster.running() if node is not leader]
     for source in (leader, other):
         cluster.network.set_link(source.name, slow.name, LinkConditions(bytes_per_second=3_000))
-    assert await longest_gap(cluster, 40, entry=b"x" * 2000) < PAUSE
+    assert await longest_gap(cluster, 40, entry=b"x" * 2000) < STALL
     assert min(snapshots([leader, other])) > 40
 
 

@@ -50,7 +50,7 @@ class Writer:
         except TimeoutError:
             raise InvalidRun(f"no write was acknowledged: {set(self.errors)}") from None
 
-    def longest_pause(self, since: float) -> float:
+    def longest_downtime(self, since: float) -> float:
         """Return the most seconds between two acknowledgements, the second one after `since`."""
         return max(end - begin for begin, end in pairwise(self.times) if end > since)
 

@@ -1,4 +1,4 @@
-"""Measure the pauses of the writes. docs/explanation/performance.md describes the method.
+"""Measure the downtime of the writes. docs/explanation/performance.md describes the method.
 
 The events are:
 
@@ -23,9 +23,9 @@ import sys
 import time
 from dataclasses import replace
 
+from benchmarks.downtime.events import Experiment
+from benchmarks.downtime.report import Report
 from benchmarks.driver import RESULTS, InvalidRun, Program
-from benchmarks.pauses.events import Experiment
-from benchmarks.pauses.report import Report
 from benchmarks.peers import machine
 from benchmarks.peers.comparison import absolute
 from benchmarks.systems import catalog
@@ -35,8 +35,8 @@ from raftify.config.secret import generate_secret
 
 _EVENTS = ["kill", "freeze", "restart", "new"]
 _OTHER_EVENTS = ["stop", "none", "busy"]
-_NODE = "benchmarks.pauses.node"
-_ETCD_CLIENT = (*PYTHON, "benchmarks.pauses.etcd_client")
+_NODE = "benchmarks.downtime.node"
+_ETCD_CLIENT = (*PYTHON, "benchmarks.downtime.etcd_client")
 _SHORT = "short-timers"
 _SYSTEMS = {
     "raftify": [System("raftify", Program((*PYTHON, _NODE)), client=(*PYTHON, _NODE))],
@@ -132,7 +132,7 @@ def main() -> int:
                     objections.append(f'the event "{event}" of {system.title} failed: {error}')
                     exit_code = 1
     objections += machine.objections(settings)
-    path = arguments.results / time.strftime("pauses-%Y%m%d-%H%M%S.json")
+    path = arguments.results / time.strftime("downtime-%Y%m%d-%H%M%S.json")
     report.save(path)
     report.draw(arguments.results)
     print("", report.details(), f"wrote {path}", sep="\n\n")

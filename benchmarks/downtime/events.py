@@ -1,4 +1,4 @@
-"""Cause faults and starts in a cluster, and measure the pauses of the writes."""
+"""Cause faults and starts in a cluster, and measure the downtime of the writes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from time import perf_counter
 
+from benchmarks.downtime.writer import Writer, writing
 from benchmarks.driver import Cluster
-from benchmarks.pauses.writer import Writer, writing
 from benchmarks.systems.catalog import System
 from examples.support.children import Child, Children
 
@@ -29,7 +29,7 @@ _BUSY_PROGRAM = "import select\nwhile not select.select([0], [], [], 0)[0]: sum(
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The pause at one event.
+    """The downtime at one event.
 
     Attributes:
         writer: "client" or "node".
@@ -129,7 +129,7 @@ class Experiment:
         await cluster.find_leader()
         for name, writer in writers.items():
             errors = writer.errors if client else None
-            self._record(event, name, writer.longest_pause(began), errors, cluster.term - term)
+            self._record(event, name, writer.longest_downtime(began), errors, cluster.term - term)
 
     async def _cause(self, cluster: Cluster, event: str) -> None:
         match event:

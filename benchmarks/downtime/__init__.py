@@ -1,4 +1,4 @@
-"""The benchmark for the pauses of the writes after a fault, and for the duration of a start.
+"""The benchmark for the downtime of the writes after a fault, and for the duration of a start.
 
 __main__.py      the options and the systems
 events.py        causes the faults and the starts, and measures them

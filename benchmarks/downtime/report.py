@@ -1,6 +1,6 @@
-"""The tables and the chart of the pauses.
+"""The tables and the chart of the downtime.
 
-`python -m benchmarks.pauses.report FILE` publishes the JSON file of a finished run.
+`python -m benchmarks.downtime.report FILE` publishes the JSON file of a finished run.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from statistics import median
 from typing import Any, Self
 
 from benchmarks import charts, markdown
-from benchmarks.pauses.events import Sample
+from benchmarks.downtime.events import Sample
 
-#: The details count the pauses that are longer.
+#: The details count the downtimes that are longer.
 _LONG_MS = 300
 #: The titles of the published columns, by event and writer.
 _COLUMNS = {
@@ -54,20 +54,20 @@ class Report:
         titles = ["Event", "Writer", "System", "Samples", "Median, ms", "Maximum, ms"]
         lines = [[*titles, f"Above {_LONG_MS} ms", "Failed calls", "New terms"]]
         for names, row in rows.items():
-            pauses = [sample.ms for sample in row]
+            downtimes = [sample.ms for sample in row]
             failed = [len(sample.errors) for sample in row if sample.errors is not None]
             cells = [
                 str(len(row)),
-                f"{median(pauses):,.0f}",
-                f"{max(pauses):,.0f}",
-                str(sum(pause > _LONG_MS for pause in pauses)),
+                f"{median(downtimes):,.0f}",
+                f"{max(downtimes):,.0f}",
+                str(sum(downtime > _LONG_MS for downtime in downtimes)),
                 str(sum(failed)) if failed else "",
                 str(sum(sample.new_terms for sample in row)),
             ]
             lines.append([*names, *cells])
         return markdown.table(lines, text_columns=3)
 
-    def _pauses(self, event: str, writer: str) -> dict[str, list[float]]:
+    def _downtimes(self, event: str, writer: str) -> dict[str, list[float]]:
         """Return the milliseconds of the samples by system."""
         found: dict[str, list[float]] = {}
         for sample in self.samples:
@@ -76,7 +76,7 @@ class Report:
         return found
 
     def _medians(self) -> str:
-        columns = [self._pauses(event, writer) for event, writer in _COLUMNS]
+        columns = [self._downtimes(event, writer) for event, writer in _COLUMNS]
         lines = [["Median, ms", *_COLUMNS.values()]]
         for system in dict.fromkeys(sample.system for sample in self.samples):
             cells = [f"{median(each[system]):,.0f}" if system in each else "" for each in columns]
@@ -90,16 +90,18 @@ class Report:
             "freeze": "The leader's machine is lost",
         }
         panels = {
-            text: found for event, text in titles.items() if (found := self._pauses(event, "node"))
+            text: found
+            for event, text in titles.items()
+            if (found := self._downtimes(event, "node"))
         }
         if panels:
             count = min(len(samples) for panel in panels.values() for samples in panel.values())
             note = (
-                f"Pause of the writes, median of {count}; {self.settings['nodes']} nodes on one "
+                f"Downtime of the writes, median of {count}; {self.settings['nodes']} nodes on one "
                 "machine. etcd 3.7, hashicorp/raft 1.8.\n"
                 "A frozen process stands for a lost machine. Short timers: a tenth of the default."
             )
-            charts.draw_bars(folder / "pauses.svg", note, panels)
+            charts.draw_bars(folder / "downtime.svg", note, panels)
 
     def exit_on_objections(self) -> None:
         if self.objections:
@@ -111,7 +113,7 @@ class Report:
         """Write the table and the chart. Exit instead if there is an objection."""
         self.exit_on_objections()
         for path in documents:
-            markdown.replace_blocks(path, {"pauses": self._medians()})
+            markdown.replace_blocks(path, {"downtime": self._medians()})
         self.draw(images)
 
 
