@@ -321,6 +321,33 @@ async def test_a_lost_machine_is_replaced_in_about_one_election_timeout(
     assert max(downtimes) < 1.35
 
 
+@pytest.mark.parametrize("advantage", ["log", "priority", "health"])
+def test_the_best_follower_wins_although_its_first_request_has_met_a_lease(advantage: str) -> None:
+    async def scenario(cluster: SimulatedCluster) -> None:
+        leader = await settled_leader(cluster)
+        best, other = cluster.random.sample(followers(cluster), 2)
+        for node in (best, other):  # this shifts their ticks, as on separate machines
+            node.freeze()
+            await asyncio.sleep(cluster.random.uniform(0.2, 0.3))
+            node.resume()
+        await asyncio.sleep(cluster.random.uniform(0.5, 0.6))
+        if advantage == "priority":
+            best.runtime._raw.raft.priority = 5
+        elif advantage == "health":
+            other.runtime._runner.condition.pause = other.runtime.state.pause = "is paused"
+        else:
+            cluster.network.cut(leader.name, other.name)
+            await leader.raft.propose(b"only on one follower")
+        cluster.network.isolate(leader.name)
+        began = cluster.now
+        await cluster.until(lambda: best.leads or other.leads)
+        assert best.leads
+        assert cluster.now - began < 1.35
+
+    for seed in range(10):
+        simulated(seed=seed)(scenario)()
+
+
 @pytest.mark.slow
 @simulated(5)
 async def test_the_narrow_range_of_timeouts_rarely_splits_distant_voters(
