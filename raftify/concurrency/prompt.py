@@ -89,7 +89,7 @@ class Pump:
                 end.set_result(None)
             except asyncio.CancelledError:
                 end.cancel()
-            except Exception as error:  # noqa: BLE001 - passed to the caller of `run`
+            except BaseException as error:  # noqa: BLE001 - passed to the caller of `run`
                 end.set_exception(error)
 
         try:

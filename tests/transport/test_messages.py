@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from unittest.mock import Mock
 
 import pytest
 
+from raftify.concurrency.prompt import Pump
 from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.core.entry_size import limit_size
@@ -19,6 +21,7 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.peers import Peer
+from raftify.transport.connection import rpc_errors
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Handshake
 from raftify.transport.outgoing import peer_stream, reconnect_policy
@@ -275,6 +278,33 @@ async def test_stop_sends_queued_messages(machines: Machines) -> None:
     one.transport.send([message(2, 1, index) for index in range(1_000)])
     await one.transport.stop(grace=PATIENCE)
     assert len(two.node.received) == 1_000
+
+
+async def test_stop_sends_a_full_queue(machines: Machines) -> None:
+    config = Config(max_send_queue_bytes=10 * (16 << 10))  # ten messages
+    one, two = await machines.start(1, config=config), await machines.start(2)
+    one.knows(two)
+    one.transport.send([message(2, 1)])
+    await two.node.until(lambda: two.node.received)
+    one.transport.send([message(2, 1, 1)])  # its write is running during the next calls
+    one.transport.send([message(2, 1, index) for index in range(2, 100)])
+    await one.transport.stop(grace=PATIENCE)
+    assert one.node.unreachable
+    assert [m.index for m in two.node.received][:11] == [*range(11)]
+
+
+async def test_a_failed_write_ends_a_call_whose_status_does_not_arrive(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(rpc_errors, "_STATUS_TIMEOUT", 0)
+    cancelled = asyncio.Event()
+    call = Mock(spec=["done", "write", "code", "cancel"], code=cancelled.wait, cancel=cancelled.set)
+    call.done.return_value = False
+    call.write.side_effect = asyncio.InvalidStateError
+
+    with pytest.raises(rpc_errors.StreamEnded):
+        await Pump().run(rpc_errors.write(call, b"batch"))
+    assert cancelled.is_set()
 
 
 async def test_stop_does_not_wait_for_an_unreachable_peer(machines: Machines) -> None:
