@@ -1,7 +1,7 @@
 """Workarounds for faults of grpcio. No other folder uses a private name of that library.
 
 The folder is outside of the transport, because `import raftify` registers the handlers for forks,
-and must not load the transport.
+and must not load the transport. Each workaround names its report upstream.
 
     private_names.py   lists the private names that the workarounds use
     cancellation.py    prevents the leaks of cancelled calls

@@ -22,6 +22,9 @@ Invariants:
   and is then passed to `record_opened`.
 - A fork waits or runs the garbage collector only after raftify's last channel was closed.
 - A child never frees an inherited channel or server of raftify.
+
+Upstream: https://github.com/grpc/grpc/issues/31885 tracks the forks of the C core. No report
+is known about the poller.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@
 
 A leaked message may have `Config.max_message_bytes`. Without the workarounds, a caller could
 repeat a leak until the node has no memory left.
+
+Upstream: https://github.com/grpc/grpc/issues/31570 has the traceback. No report is known about
+the leak of an aborted call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The poller: the one thread in which `grpc.aio` waits for the events of the process."""
+"""The poller: the one thread in which `grpc.aio` waits for the events of the process.
+
+Upstream: no report is known about this thread under gevent.
+"""
 
 from __future__ import annotations
 

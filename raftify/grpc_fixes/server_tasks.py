@@ -1,4 +1,7 @@
-"""Prevents a crash at the stop of a server whose internal tasks were cancelled."""
+"""Prevents a crash at the stop of a server whose internal tasks were cancelled.
+
+Upstream: no report is known.
+"""
 
 from __future__ import annotations
 

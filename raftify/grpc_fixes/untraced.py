@@ -7,6 +7,8 @@ they expect that a handler yields its responses, but a node writes them to the c
 The private modules that define the functions keep the originals. So it does not matter whether the
 program installs such a library before or after it imports raftify. This module changes nothing in
 `grpc.aio`, and the program's channels and servers stay traced.
+
+Upstream: https://github.com/open-telemetry/opentelemetry-python-contrib/issues/3066
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ the wrapper stays in use.
 gRPC registers its reader only with its first object on an event loop. So the workaround has no
 effect if the program has used `grpc.aio` on that loop before. It also has none if the loop does not
 allow `add_reader` to be replaced, or if other code has replaced it already.
+
+Upstream: no report is known. https://github.com/grpc/grpc/pull/40989 describes the full socket, but
+only at the end of the event loop.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 If the other end ends a call during `call.write`, grpc.aio replaces its status by INTERNAL. Of 200
 streams that were rejected during a write, 195 lost the reason. There is no public alternative.
+
+Upstream: https://github.com/grpc/grpc/issues/36066
 """
 
 from __future__ import annotations
