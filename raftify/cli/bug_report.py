@@ -42,7 +42,7 @@ def add_bug_report(commands: Commands) -> None:
     command = add_command(
         commands,
         "bug-report",
-        "save the status, and the reports, events and stacks of all members to a file",
+        "save the reports, events and stacks of all members to a file",
         _bug_report,
         details="The file has names and addresses of machines, but no user data and no secret.\n\n"
         "A node whose event loop is blocked does not answer. After `kill -USR1 PID`, the process "
