@@ -17,5 +17,7 @@ from raftify.api.admin import NodeAdmin
 from raftify.api.leader_tasks import LeaderTask
 from raftify.api.wait import Wait, Watch
 from raftify.client.client import ClientAdmin
+from raftify.exports import report_as_public as _report_as_public
 
 __all__ = ["ClientAdmin", "LeaderTask", "NodeAdmin", "Wait", "Watch"]
+_report_as_public(__name__, map(globals().get, __all__))

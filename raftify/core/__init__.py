@@ -78,6 +78,7 @@ from raftify.errors import (
     StepPeerNotFound,
     Unavailable,
 )
+from raftify.exports import report_as_public as _report_as_public
 
 __all__ = [
     "NO_LIMIT",
@@ -121,3 +122,4 @@ __all__ = [
     "encode_conf_change_v2",
     "limit_size",
 ]
+_report_as_public(__name__, map(globals().get, __all__))

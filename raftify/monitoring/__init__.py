@@ -19,7 +19,8 @@ prometheus.py       converts a report to metrics
 
 from typing import TYPE_CHECKING, Final
 
-from raftify.concurrency.lazy_names import import_lazily as _import_lazily
+from raftify.exports import import_lazily as _import_lazily
+from raftify.exports import report_as_public as _report_as_public
 from raftify.peers import ClusterView
 from raftify.transport.interface import Health
 from raftify.wire.problem import Problem, ProblemKind
@@ -58,6 +59,7 @@ __all__ = [
     "export_metrics",
     "serve_http",
 ]
+_report_as_public(__name__, map(globals().get, __all__))
 
 #: Seconds after which the console shows a node as not answering. Together with the intervals of
 #: the polls and of the messages to a page, the page shows a frozen node within a second.

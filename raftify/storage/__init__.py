@@ -13,6 +13,7 @@ recoverable.py      checks the data of a stopped node before a recovery
 history/            for tools: `LogReader`, the archive of compacted entries, and backup files
 """
 
+from raftify.exports import report_as_public as _report_as_public
 from raftify.storage.history.log_archive import ArchiveReader
 from raftify.storage.history.log_reader import LogReader
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
@@ -32,3 +33,4 @@ __all__ = [
     "StoreIdentity",
     "WriteBatch",
 ]
+_report_as_public(__name__, map(globals().get, __all__))

@@ -11,7 +11,11 @@ import mermaidx
 from sphinx.util.logging import getLogger
 
 import raftify
+from raftify import exports
 from scripts.docs_site import docstrings
+
+# autodoc reads the comments of attributes from the file of the module that a class reports.
+vars(exports)["report_as_public"] = lambda *_: None
 
 project = "raftify"
 html_title = f"raftify {raftify.__version__}"

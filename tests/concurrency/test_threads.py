@@ -96,7 +96,7 @@ async def test_the_waits_for_a_thread(
 
 async def test_a_queued_call_causes_no_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[threads._GilShare] = []
-    monkeypatch.setattr(threads._GilShare, "_wait_loop", lambda self, _seconds: waits.append(self))
+    monkeypatch.setattr(threads._GilShare, "_block_loop", lambda self, _seconds: waits.append(self))
     monkeypatch.setattr(time, "thread_time", itertools.count().__next__)  # the event loop is busy
     worker, end = ThreadWorker("test"), Event()
     first, *others = [worker.run(end.wait) for _ in range(3)]

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import pickle
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from typing import get_type_hints
+
+import pytest
 
 import raftify
 from raftify import monitoring
@@ -82,3 +86,13 @@ def test_private_imports_are_found() -> None:
         "raftify.peers.Peer",
         "raftify.node",
     }
+
+
+@pytest.mark.parametrize("name", PUBLIC)
+def test_each_public_class_reports_a_public_module(name: str) -> None:
+    module = import_module(name)
+    for value in (getattr(module, each) for each in getattr(module, "__all__", ())):
+        if isinstance(value, type):
+            assert value.__module__ in PUBLIC, value
+            assert pickle.loads(pickle.dumps(value)) is value
+            get_type_hints(value)

@@ -23,6 +23,7 @@ The files, in the order of reading:
 
 from __future__ import annotations
 
+from raftify.exports import report_as_public as _report_as_public
 from raftify.testing.fault_injection.actors import default_actors
 from raftify.testing.fault_injection.context import (
     Actor,
@@ -46,3 +47,4 @@ __all__ = [
     "run_seed",
     "sleep_until_end",
 ]
+_report_as_public(__name__, map(globals().get, __all__))

@@ -28,6 +28,7 @@ The files, in the order of reading:
     diagram.py           draws the result
 """
 
+from raftify.exports import report_as_public as _report_as_public
 from raftify.testing.history.diagram import save_html
 from raftify.testing.history.history import History, Operation, Outcome
 from raftify.testing.history.linearizability import (
@@ -75,3 +76,4 @@ __all__ = [
     "read_your_writes",
     "save_html",
 ]
+_report_as_public(__name__, map(globals().get, __all__))

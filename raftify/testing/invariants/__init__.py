@@ -23,6 +23,7 @@ from typing import Final
 
 from raftify.core.types import Entry, Message
 from raftify.errors import StorageError
+from raftify.exports import report_as_public as _report_as_public
 from raftify.testing.invariants.base import Invariant, LogInvariant, LogTracker, StateDiff
 from raftify.testing.invariants.durability import (
     AckedEntriesAreKept,
@@ -228,3 +229,4 @@ def _overrides(invariant: Invariant, method: str) -> bool:
 
 
 __all__ = ["AllInvariants"]
+_report_as_public(__name__, map(globals().get, __all__))
