@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import re
+from contextlib import suppress
 from enum import Enum
 from functools import cached_property
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
 from types import ModuleType
 
 from raftify import errors
@@ -18,6 +21,8 @@ _PRIVATE_CONSTRUCTORS = {
     "KeyValueStorage", "LogReader", "Call", "RunContext", "SimulatedCluster", "SimulatedNetwork",
     "SimulatedNode",
 }  # fmt: skip
+#: The places in which the overview's names are searched.
+_OWNERS = ("raftify.Raft.", "raftify.", "raftify.monitoring.", "")
 
 
 class Reference:
@@ -54,6 +59,29 @@ class Reference:
         path = self._directory / f"{page}.rst"
         path.write_text(f":orphan:\n\n{page}\n{'=' * len(page)}\n\n{text}", encoding="utf-8")
         return path
+
+
+def link_names(page: str) -> str:
+    """Return the overview of the API with a link for each name in its table of tasks.
+
+    Raises:
+        LookupError: a name is not public.
+    """
+    start, end = page.index("| Task |"), page.index("## Modules")
+    return page[:start] + re.sub(r"`([\w.]+)`", _reference_to, page[start:end]) + page[end:]
+
+
+def _reference_to(code: re.Match[str]) -> str:
+    name = code[1]
+    if name.startswith("admin."):
+        candidates = [f"raftify.api.{kind}{name[5:]}" for kind in ("NodeAdmin", "ClientAdmin")]
+    else:
+        candidates = [f"{owner}{name}" for owner in _OWNERS]
+    for candidate in candidates:
+        with suppress(AttributeError, ImportError):
+            if inspect.ismodule(resolve_name(candidate)) == name.startswith("raftify"):
+                return f"{{py:obj}}`{name} <{candidate}>`"
+    raise LookupError(f"docs/reference/api.md names `{name}`, which is not public")
 
 
 def _public_names(module: ModuleType) -> list[str]:

@@ -3,7 +3,8 @@
 - The headings and links of docs/README.md are the navigation. Another README.md in docs/ adds the
   pages of its directory.
 - A linked file or directory outside docs/ becomes a page below repository/.
-- A module that docs/reference/api.md links to becomes a part of the API reference.
+- A module that docs/reference/api.md links to becomes a part of the API reference. The names in
+  its table of tasks become links.
 - The pages get the lists of `generated.py`.
 """
 
@@ -17,7 +18,7 @@ from pathlib import Path
 
 from pygments.lexers import find_lexer_class_for_filename
 
-from scripts.docs_site.api import Reference
+from scripts.docs_site.api import Reference, link_names
 from scripts.docs_site.generated import insert_lists
 
 #: Matches code, too, so that text in it is not taken for a link. Only a link has the group.
@@ -78,7 +79,7 @@ class Pages:
             return f"{title}``````{lexer.aliases[0] if lexer else 'text'}\n{text}\n``````\n"
         if not source.is_relative_to(self._docs):
             return "---\norphan: true\n---\n" + self._relink(source, text)
-        text = insert_lists(text)
+        text = insert_lists(link_names(text) if source == self._api_page else text)
         return self._relink(source, text) + self._navigation(source, text)
 
     def _relink(self, source: Path, text: str) -> str:
