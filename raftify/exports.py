@@ -16,7 +16,8 @@ def report_as_public(module: str, values: Iterable[object]) -> None:
     """Let the classes among `values` report `module`, which exports them, as trio's classes do.
 
     Users import a class from the module that its `repr` shows, and pickle stores that module. A
-    private one can move in the next release.
+    private one can move in the next release. The price is that `inspect.getsource` does not find
+    such a class.
     """
     _public_modules.add(module)
     for value in values:
@@ -26,6 +27,9 @@ def report_as_public(module: str, values: Iterable[object]) -> None:
             for name, hint in hints.items():
                 if isinstance(hint, str):
                     hints[name] = ForwardRef(hint, module=value.__module__, is_class=True)
+            # pydantic reads the hints of a dataclass from its fields.
+            for field in vars(value).get("__dataclass_fields__", {}).values():
+                field.type = hints.get(field.name, field.type)
             value.__module__ = module
 
 

@@ -7,8 +7,7 @@ docstrings start with the arguments.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import fields
-from typing import Any, Final
+from typing import Any, Final, get_type_hints
 
 from raftify.core.config import RaftConfig, ReadOnlyOption
 from raftify.core.raw_node import SnapshotStatus
@@ -122,12 +121,12 @@ def add_nodes(cluster: GoldenCluster, args: Arguments) -> None:
 
 
 def _settings(named: Mapping[str, str]) -> dict[str, Any]:
-    kinds = {field.name: field.type for field in fields(RaftConfig)}
+    kinds = get_type_hints(RaftConfig)
     settings: dict[str, Any] = {}
     for name, text in named.items():
-        if kinds[name] == "bool":
+        if kinds[name] is bool:
             settings[name] = {"true": True, "false": False}[text]
-        elif kinds[name] == "ReadOnlyOption":
+        elif kinds[name] is ReadOnlyOption:
             settings[name] = ReadOnlyOption[text]
         else:
             settings[name] = int(text)
