@@ -147,7 +147,7 @@ def handle_heartbeat_response(core: RaftCore, message: Message) -> None:
         return
     update_committed(core, progress, message.commit)
     progress.recent_active = True
-    if not message.pause_appends:
+    if not message.hold_appends:
         _resume_appends(core, message, progress)
     if is_ready_transferee(core, message.from_, progress):
         # The first request can be lost, and writes wait until the transfer ends.

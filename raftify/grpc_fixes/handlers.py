@@ -1,8 +1,8 @@
 """Workarounds for faults of gRPC's server. `with_workarounds` applies them to each handler.
 
-- gRPC leaks the request of an aborted call. It keeps the exception where the garbage collector
-  cannot reach it. The exception keeps its frames, and they keep the request. So the wrapper removes
-  the frames from the exception.
+- gRPC keeps the exception of an aborted call in a reference cycle. The exception keeps its frames,
+  and they keep the request until the garbage collector runs, which ignores its size. So the wrapper
+  removes the frames from the exception.
 - gRPC leaks the message of a cancelled read (`grpc_fixes/cancellation.py`). So a handler gets a
   context that replaces gRPC's `read`.
 - gRPC logs a traceback if a caller has left before its response. The import of this module adds a

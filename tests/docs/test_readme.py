@@ -27,7 +27,8 @@ def test_raft_open_serves_each_store(tmp_path: Path, machine: str) -> None:
         async def use(me):
             serving = asyncio.create_task(serve(me, [me]))
             async with create_client(me, timeout=60) as client:
-                print(await client.propose(SetCommand("fruit", "pear")))
+                await client.propose(SetCommand("fruit", "pear"))
+                print(await client.query(GetQuery("fruit")))
             serving.cancel()
 
         asyncio.run(use("{free_address()}"))

@@ -21,7 +21,7 @@ from raftify.errors import PeerUnreachable
 from raftify.testing.simulation.network import ConnectionBroken, Host, Port, SimulatedNetwork
 from raftify.transport.custom.call import Network
 from raftify.transport.custom.signatures import SIGNATURE_BYTES
-from raftify.transport.custom.transport import NetworkTransport
+from raftify.transport.custom.transport import CustomTransport
 from raftify.transport.interface import PeerApi
 from raftify.wire import raft_service_pb2 as pb
 
@@ -56,7 +56,7 @@ async def _send(network: SimulatedNetwork, source: Host, address: str, request: 
     return response
 
 
-class SimulatedProgram(NetworkTransport):
+class SimulatedProgram(CustomTransport):
     """Adds the program's server to the transport. It has the arguments of `SimulatedTransport`."""
 
     def __init__(
