@@ -186,9 +186,13 @@ async def test_campaign(tmp_path: Path) -> None:
         for node in cluster.nodes.values():
             node.raft.admin.runtime_config.elect = False
         await first_node.raft.admin.step_down()
-        await cluster.nodes[2].raft.admin.campaign()
-        state = cluster.nodes[2].raft._node.state
-        await state.wait_until(lambda: state.is_leader, timeout=10, what="winning")
+        second = cluster.nodes[2].raft
+        # A heartbeat that is still on its way would end the campaign, and no other one follows.
+        await second._node.state.wait_until(
+            lambda: second._node._raw.is_leader_silent, timeout=10, what="silence of the leader"
+        )
+        await second.admin.campaign()
+        await second.wait(10).leader(2)
 
 
 async def test_without_a_quorum_a_proposal_raises_no_leader(tmp_path: Path) -> None:
