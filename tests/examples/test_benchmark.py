@@ -42,7 +42,13 @@ async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
     assert any("etcd" in objection for objection in results.objections)
     assert processes_of(tmp_path) == []
     counts = Counter(sample.load for sample in results.samples)
-    assert counts == {report.WRITE: 9, report.READ: 3, report.CLIENT_WRITE: 3}
+    assert counts == {
+        report.WRITE: 9,
+        report.FOLLOWER_WRITE: 3,
+        report.BUSY_WRITE: 3,
+        report.READ: 3,
+        report.CLIENT_WRITE: 3,
+    }
     assert names_in(tmp_path / "results") == ["latency.svg", saved_run(tmp_path).name, "rates.svg"]
 
 
