@@ -19,7 +19,7 @@ def add_completion(commands: Commands, program: argparse.ArgumentParser) -> None
         require_extra("completion", "shtab", "shell completion")
         import shtab  # noqa: PLC0415 - optional
 
-        _mark_paths(program, shtab.FILE)
+        _prepare(program, shtab.FILE)
         print(shtab.complete(program, arguments.shell))
 
     details = f'For the current shell: eval "$({program.prog} completion bash)"'
@@ -28,11 +28,12 @@ def add_completion(commands: Commands, program: argparse.ArgumentParser) -> None
     command.add_argument("shell", choices=("bash", "zsh", "fish"), help="your shell")
 
 
-def _mark_paths(parser: argparse.ArgumentParser, mark: object) -> None:
-    """Set shtab's `mark` on each argument that takes a path, so that the shell offers files."""
+def _prepare(parser: argparse.ArgumentParser, mark: object) -> None:
+    """Let the shell offer all commands, and files for each path. `mark` is shtab's for a path."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
+            action.help = None  # `--help` hides the plain list of commands, and shtab would, too
             for command in action.choices.values():
-                _mark_paths(command, mark)
+                _prepare(command, mark)
         elif str(action.metavar).endswith(("FILE", "DIR", "PATH")):
             vars(action)["complete"] = mark
