@@ -108,13 +108,6 @@ groups:
         annotations:
           summary: A member is much slower than the others, or has a wrong clock
           description: Run raftify-cli status, which names the cause and the next step.
-      - alert: RaftifyEntriesFail
-        expr: max by (job, cluster_id) (increase(raftify_apply_failures_total[1h])) > 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: The state machine has raised an exception for an entry
-          description: Run raftify-cli status, and send the log of a node to the program's vendor.
       - alert: RaftifyReplicasDiverged
         expr: max by (job, cluster_id) (increase(raftify_state_differences_total[1h]) + raftify_diverged) > 0
         for: 1m
@@ -122,6 +115,13 @@ groups:
         annotations:
           summary: The states of the members differ
           description: Run raftify-cli status, which names the member and the repair.
+      - alert: RaftifyEntriesFail
+        expr: max by (job, cluster_id) (increase(raftify_apply_failures_total[1h])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The state machine has raised an exception for an entry
+          description: Run raftify-cli status, and send the log of a node to the program's vendor.
       # A node forgets its last backup at a restart, so Prometheus keeps the time, in `for`.
       - alert: RaftifyNoBackup
         expr: time() - max by (job, cluster_id) (max_over_time(raftify_last_backup_timestamp_seconds[2h])) > 3600
