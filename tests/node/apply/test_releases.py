@@ -108,9 +108,9 @@ async def test_a_dead_member_delays_the_switch_until_its_removal(
     dead.crash()
     await site.roll("declared", living)
     await asyncio.sleep(2)
+    assert site.versions() == [1, 1, 1]
     (warning,) = site.problems(ProblemKind.MIXED_RELEASES)
     assert warning.text.endswith(f"(node {dead.id})")
-    assert site.versions() == [1, 1, 1]
     assert not await site.write(Book2)
     assert isinstance(site.last_error, UnsupportedCommand)
 
