@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from importlib import import_module
 from pkgutil import resolve_name
-from typing import Any, ForwardRef
+from typing import Any, get_type_hints
 
 #: A class that reports one of these modules keeps it, also if another one exports it.
 _public_modules = {"raftify.errors", "raftify.state_machine"}
@@ -22,11 +22,13 @@ def report_as_public(module: str, values: Iterable[object]) -> None:
     _public_modules.add(module)
     for value in values:
         if isinstance(value, type) and value.__module__ not in _public_modules:
-            # `get_type_hints` would look for the names of the hints in the new module.
+            # A later `get_type_hints` would look for the names of the hints in the new module.
             hints = vars(value).get("__annotations__", {})
-            for name, hint in hints.items():
-                if isinstance(hint, str):
-                    hints[name] = ForwardRef(hint, module=value.__module__, is_class=True)
+            try:
+                resolved = get_type_hints(value, include_extras=True) if hints else {}
+            except NameError:
+                continue  # another thread is still importing its module
+            hints.update({name: resolved[name] for name in hints})
             # pydantic reads the hints of a dataclass from its fields.
             for field in vars(value).get("__dataclass_fields__", {}).values():
                 field.type = hints.get(field.name, field.type)
