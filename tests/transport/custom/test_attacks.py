@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from random import Random
@@ -169,7 +170,10 @@ async def test_a_replay_repeats_a_write_unless_it_has_a_session() -> None:
         assert await cluster.counts() == {"plain": 2, "in a session": 1}
 
 
-async def test_the_secret_alone_does_not_make_a_member() -> None:
+@pytest.mark.parametrize("is_eager", [False, True] if sys.version_info >= (3, 12) else [False])
+async def test_the_secret_alone_does_not_make_a_member(is_eager: bool) -> None:
+    if is_eager:  # the node then refuses the call inside `create_task`
+        asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
     async with cluster_of(2) as cluster:
         state = cluster.nodes[1]._node.state
         term = state.term
