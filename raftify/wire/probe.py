@@ -19,7 +19,7 @@ from raftify.errors import MalformedMessage
 from raftify.wire.report import LinkHealth, MemberHealth
 
 #: The first five fields of `Probe`, the values of `MemberHealth`, and the number of links.
-_HEADER: Final = Struct("<Q6d?d??qH")
+_HEADER: Final = Struct("<Q6d?d???qH")
 #: The id of the member at the other end, and the fields of `LinkHealth`.
 _LINK: Final = Struct("<Q3dI")
 #: Stands for a `disk_seconds` of None.
@@ -57,7 +57,7 @@ def encode_probe(probe: Probe, from_id: int, to: int) -> Message:
     health = probe.health
     disk = _UNKNOWN if health.disk_seconds is None else health.disk_seconds
     own = disk, health.loop_seconds, health.is_busy, health.blocked_seconds
-    flags = health.can_lead, health.is_disk_idle
+    flags = health.can_lead, health.is_disk_idle, health.is_diverged
     data = _HEADER.pack(*probe[:5], *own, *flags, health.priority, len(health.links))
     for node_id, link in health.links.items():
         times = link.round_trip_seconds, link.slow_round_trip_seconds, link.clock_seconds
@@ -76,7 +76,8 @@ def decode_probe(message: Message) -> Probe:
     """
     data = message.context
     try:
-        number, *numbers, can_lead, is_disk_idle, priority, count = _HEADER.unpack_from(data)
+        *header, priority, count = _HEADER.unpack_from(data)
+        number, *numbers, can_lead, is_disk_idle, is_diverged = header
         links = [_LINK.unpack_from(data, _HEADER.size + i * _LINK.size) for i in range(count)]
     except StructError:
         raise MalformedMessage(f"the probe of node {message.from_} is incomplete") from None
@@ -97,5 +98,6 @@ def decode_probe(message: Message) -> Probe:
         priority,
         {link[0]: LinkHealth(*link[1:]) for link in links},
         is_disk_idle,
+        is_diverged,
     )
     return Probe(number, sent, wall_clock, echo, held, health)
