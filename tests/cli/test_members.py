@@ -1,4 +1,4 @@
-"""`raftify-cli member`, `init`, `transfer` and `snapshot` with real nodes."""
+"""`raftify-cli member`, `init`, `transfer`, `snapshot` and `keep-state` with real nodes."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from raftify.monitoring import Problem
 from tests.support.cli_process import CliProcess
 from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
+from tests.support.programs import program
 from tests.support.simulation import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
@@ -75,6 +76,27 @@ async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> N
         assert (await cli.run_json("member", "raise-feature-level", two))["feature_level"] == 1
         assert "uses feature level 1" in (await cli.run("member", "raise-feature-level", two))[1]
         assert (await nodes[1].raft.propose(b"a")) == b"a:2"
+
+
+async def test_keep_state_changes_nothing_without_a_confirmation(tmp_path: Path) -> None:
+    async def keep_state(answer: bytes) -> int | None:
+        arguments = "keep-state", leader.address, str(kept.id)
+        async with program("-m", "raftify.cli.main", *arguments) as command:
+            await command.communicate(answer)
+            return command.returncode
+
+    async with LocalCluster(tmp_path) as cluster:
+        await cluster.static(2)
+        leader = await cluster.leader()
+        (kept,) = (node for node in cluster.nodes.values() if node is not leader)
+        assert await leader.raft.propose(b"a") == b"a:1"
+        await kept.applied(leader.raft.metrics().applied)
+        leader.machine.order.append("damage")
+        for answer in (b"no\n", b""):
+            assert await keep_state(answer) == EXIT_FAILED
+            assert leader.machine.order == ["a", "damage"]
+        assert await keep_state(b"yes\n") == EXIT_OK
+        assert leader.machine.order == kept.machine.order == ["a"]
 
 
 async def test_commands_accept_and_show_machine_names(tmp_path: Path, cli: CliProcess) -> None:
