@@ -20,9 +20,12 @@ from raftify.core.types import (
 from raftify.node.apply.applier import EMPTY_PROPOSAL
 from raftify.peers import Peer
 from raftify.wire.records import (
+    RejectFailed,
+    Release,
     ReserveId,
     SetAddresses,
     SetFeatureLevel,
+    SetRelease,
     encode_command,
     encode_peers,
 )
@@ -67,6 +70,18 @@ def change_entry(change: ConfChangeV2) -> Entry:
             "internal",
             "raise the feature level to 1",
             {"command": "set_feature_level", "level": 1},
+        ),
+        (
+            Entry(context=encode_command(SetRelease(Release(2)))),
+            "internal",
+            "all members have one release, with version 2",
+            {"command": "set_release", "version": 2},
+        ),
+        (
+            Entry(context=encode_command(RejectFailed(7, "KeyError"))),
+            "internal",
+            "entry 7 has no effect, because KeyError",
+            {"command": "reject_failed", "index": 7, "cause": "KeyError"},
         ),
         (
             Entry(
