@@ -26,10 +26,11 @@ from raftify.errors import StateMachineError
 from raftify.storage.records.directory import set_aside_log
 from raftify.testing import StateMachineSuite
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.wire.problem import ProblemKind
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
-from tests.support.simulation import follower, simulated
+from tests.support.simulation import follower, simulated, start_with
 
 Cluster = SimulatedCluster[Any]
 
@@ -64,6 +65,8 @@ class Bank(DataclassStateMachine):
         account.cents += entry.cents
         account.history.append(entry)
         self.names.add(entry.name)
+        if entry.name == "bug":
+            raise KeyError(entry.name)
         return account.cents
 
 
@@ -228,6 +231,95 @@ async def test_a_new_field_can_be_rolled_back_until_it_has_data(
         node.start()
     await assert_equal_states(cluster)
     assert nodes[0].machine.frozen == {"ann"}
+
+
+@dataclass
+class CountingBank(Bank):
+    """It adds a field that each deposit changes, without a new version or a new entry."""
+
+    count: int = 0
+
+    def apply(self, entry: Any) -> Any:
+        self.count += 1
+        return super().apply(entry)
+
+
+@simulated(machine=CountingBank, state_check_interval=5)
+async def test_a_bad_call_is_rejected_while_a_majority_refuses_its_snapshots(
+    cluster: Cluster,
+) -> None:
+    *returned, _ = nodes = cluster.running()
+    session = cluster.client(timeout=20).session()
+    assert await session.propose(Deposit("ann", 1)) == 1
+    await cluster.converge()
+    for node in returned:
+        await node.stop()
+        start_with(node, Bank)
+    await asyncio.sleep(10)
+    assert await session.propose(Deposit("ann", 2)) == 3
+    with pytest.raises(ApplyFailed):
+        await session.propose(Deposit("bug", 5))
+    assert await session.propose(Deposit("ann", 4)) == 7
+    assert all("Bank.count" in node.runtime.state.pause for node in returned)
+
+    for node in returned:
+        await node.stop()
+        start_with(node, CountingBank)
+    await assert_equal_states(cluster)
+    assert [(node.machine.count, node.machine.names) for node in nodes] == [(3, {"ann"})] * 3
+
+
+@dataclass
+class FreeBank(Bank):
+    fee: int = 0
+
+
+@dataclass
+class CostlyBank(FreeBank):
+    machine_version = 2
+    fee: int = 5
+
+
+@pytest.mark.slow
+@simulated(machine=FreeBank, state_check_interval=2)
+async def test_a_changed_default_only_warns_until_the_next_restart(cluster: Cluster) -> None:
+    nodes = cluster.running()
+    session = cluster.client(timeout=20).session()
+    assert await session.propose(Deposit("ann", 1)) == 1
+    await cluster.converge()
+    for total, node in enumerate(nodes * 2, 2):
+        await node.stop()
+        start_with(node, CostlyBank)
+        assert await session.propose(Deposit("ann", 1)) == total
+        await asyncio.sleep(5)
+        assert all(each.is_warning for other in nodes for each in other.runtime.state.problems)
+        kinds = {each.kind for each in node.runtime.state.problems}
+        assert (ProblemKind.DIGEST in kinds) == (node.start_count == 2)
+    await assert_equal_states(cluster)
+    assert [(node.machine.cluster_version, node.machine.fee) for node in nodes] == [(2, 0)] * 3
+
+
+@pytest.mark.parametrize("kind", [CostlyBank, NextSqlBank])
+@simulated(0, state_check_interval=2)
+async def test_a_new_cluster_and_a_new_member_undo_a_bad_call_at_version_two(
+    cluster: Cluster, kind: Any
+) -> None:
+    cluster.make_machine = kind
+    nodes = await cluster.start(3, first_leader=1)
+    assert [node.machine.cluster_version for node in nodes] == [2] * 3
+    session = cluster.client(timeout=20).session()
+    assert await session.propose(Deposit("ann", 1)) == 1
+    new = await cluster.join()
+    with pytest.raises(ApplyFailed):
+        await session.propose(Deposit("bug", 5))
+    assert await session.propose(Deposit("ann", 2)) == 3
+    await assert_equal_states(cluster)
+    assert [node.machine.cluster_version for node in cluster.running()] == [2] * 4
+    if kind is NextSqlBank:
+        rows = new.machine.db.execute("SELECT name, cents, note FROM deposits").fetchall()
+        assert rows == [("ann", 1, ""), ("ann", 2, "")]
+    else:
+        assert new.machine.names == {"ann"}
 
 
 @simulated(machine=SqlBank)
