@@ -6,15 +6,18 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from itertools import count
+from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from raftify import ConfigError, MemStorage, Raft, RaftifyError
 from raftify.errors import UnsupportedCommand
+from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.problem import ProblemKind
 from tests.node.snapshots.test_backups import download
-from tests.support.releases.ledger import AsyncLedger, Book, Book2, Ledger
+from tests.support.releases.ledger import AsyncLedger, Book, Book2, Ledger, contradictions
 from tests.support.releases.site import STYLES, Site, at_site
 
 styles = pytest.mark.parametrize("style", STYLES)
@@ -279,6 +282,70 @@ async def test_the_first_backup_of_a_release_has_no_older_entry(site: Site) -> N
     await site.reach_version(2)
     assert b'{"Book":{"key"' in await download(node, stale=True)
     assert b'{"Book":{"key"' not in await download(node)
+
+
+@pytest.mark.parametrize("fault", ["fails", "is slow"])
+@at_site(state_check_interval=0)
+async def test_the_first_backup_continues_without_its_snapshot(site: Site, fault: str) -> None:
+    (node,) = await site.begin(1)
+    await site.end_writes()
+    await site.roll("declared")
+    assert await site.write(Book2, 5, prefix="latest")
+
+    async def snapshot() -> bytes:
+        if fault == "is slow":
+            await asyncio.sleep(30)  # longer than the timeout of the backup
+        raise OSError
+
+    with patch.object(node.machine, "snapshot", snapshot):
+        backup = await download(node)
+    assert b'{"Book":{"key"' in backup
+    assert b'{"Book2":{"key":"latest' in backup
+
+
+@pytest.mark.parametrize(("release", "migrations"), [("old", 1), ("declared", 0)])
+@at_site()
+async def test_a_cluster_from_a_snapshot_begins_with_the_version_of_the_snapshot(
+    site: Site, tmp_path: Path, release: str, migrations: int
+) -> None:
+    (lost,) = await site.begin(1, release)
+    await site.end_writes()
+    assert await site.write(Book, 50)
+    await lost.raft.admin.make_snapshot()
+    storage, path = lost.runtime.storage, tmp_path / "kept.snapshot"
+    with storage.open_snapshot(storage.latest_snapshot()) as file:
+        path.write_bytes(file.read())
+    lost.crash()
+
+    config = replace(site.cluster.config, bootstrap_from_snapshot=path)
+    cluster = SimulatedCluster(site.cluster.loop, 1, lambda: Ledger("declared"), config=config)
+    node = cluster.nodes[1] = cluster.new_machine(1)
+    node.start()
+    await cluster.until(lambda: node.runtime.state.cluster_release.version == 2)
+    site.results["new"] = await node.raft.propose(Book2("new", 5))
+    assert contradictions(site.results, node.machine) == []
+    assert (node.machine.cluster_version, node.machine.calls["migrate"]) == (2, migrations)
+    await node.stop()
+
+
+@styles
+@at_site()
+async def test_a_single_node_undoes_both_steps_if_the_second_one_of_migrate_fails(
+    site: Site, style: str
+) -> None:
+    (node,) = await site.begin(1)
+    await site.roll("skipping", broken_version=3)
+    await asyncio.sleep(5)
+    assert (node.machine.cluster_version, node.machine.calls["migrate"]) == (1, 2)
+    problems = site.problems(ProblemKind.FAILED_ENTRY)
+    assert [each.name for each in problems if not each.is_warning] == ["migrate"]
+    assert await site.write(Book, 50)
+    await site.assert_exact()
+
+    await site.roll("skipping")
+    await site.reach_version(3)
+    assert await site.write(Book2, 50)
+    await site.assert_exact()
 
 
 class SlowMigration(AsyncLedger):
