@@ -303,6 +303,24 @@ async def test_the_first_backup_continues_without_its_snapshot(site: Site, fault
     assert b'{"Book2":{"key":"latest' in backup
 
 
+@at_site()
+async def test_a_slow_snapshot_does_not_fail_the_first_backup_while_a_client_writes(
+    site: Site,
+) -> None:
+    """The snapshot delays the entries that are committed after the backup has begun."""
+    (node,) = await site.begin(1)
+    await site.roll("declared")
+    assert await site.write(Book2, 5, prefix="latest")
+    plain_snapshot = node.machine.snapshot
+
+    async def snapshot() -> bytes:
+        await asyncio.sleep(30)  # longer than the timeout of the backup
+        return plain_snapshot()
+
+    with patch.object(node.machine, "snapshot", snapshot):
+        assert b'{"Book2":{"key":"latest' in await download(node)
+
+
 @pytest.mark.parametrize(("release", "migrations"), [("old", 1), ("declared", 0)])
 @at_site()
 async def test_a_cluster_from_a_snapshot_begins_with_the_version_of_the_snapshot(
