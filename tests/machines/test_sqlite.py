@@ -11,6 +11,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from contextlib import closing, suppress
+from decimal import Decimal
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -171,6 +172,29 @@ def test_no_input_looks_like_a_fault_of_the_machine() -> None:
     machine.run("INSERT INTO stamped VALUES ('a', 0, 0)", lambda db: db.blobopen("stamped", "v", 1))
 
 
+@pytest.mark.parametrize(
+    ("value", "expected"), [(2**63, RejectEntry), (Decimal(1), sqlite3.ProgrammingError)]
+)
+@pytest.mark.parametrize("before", ["SELECT * FROM t", "INSERT INTO t VALUES (1, 1)"])
+@pytest.mark.parametrize("is_many", [False, True])
+def test_a_value_that_cannot_be_bound_has_one_error_after_any_statement(
+    value: object, expected: type[Exception], before: str, is_many: bool
+) -> None:
+    def update(db: sqlite3.Connection, value: object) -> None:
+        sql = "UPDATE t SET v = ? WHERE id = 1"
+        with suppress(sqlite3.IntegrityError):
+            unfinished.append(db.execute(before))
+        _ = db.executemany(sql, [(value,)]) if is_many else db.execute(sql, (value,))
+
+    machine = Sql()
+    unfinished: list[sqlite3.Cursor] = []
+    fill(machine, 3)
+    machine.run(lambda db: update(db, 5))  # the statement is in the cache now
+    for member in (machine, Sql.decode(machine.encode())):
+        with pytest.raises(expected, match=r"too large|binding"):
+            member.run(lambda db: update(db, value))
+
+
 def test_apply_can_call_itself_within_one_transaction() -> None:
     machine = Sql()
     with pytest.raises(RejectEntry):
@@ -203,11 +227,19 @@ def test_only_apply_can_write() -> None:
     assert machine.db.execute("SELECT count(*), date('now') > '2000' FROM t").fetchall() == [(2, 1)]
 
 
-@pytest.mark.parametrize("forgotten", ["SELECT * FROM t", "BEGIN", "SAVEPOINT a"])
-def test_a_forgotten_read_does_not_hide_later_entries(forgotten: str) -> None:
+@pytest.mark.parametrize("begin", ["BEGIN", "SAVEPOINT a"])
+def test_a_read_cannot_begin_a_transaction(begin: str) -> None:
+    """After the next entry, `db` would be another connection."""
+    machine = Sql()
+    with pytest.raises(sqlite3.ProgrammingError):
+        machine.db.execute(begin)
+    assert not machine.db.in_transaction
+
+
+def test_a_forgotten_read_does_not_hide_later_entries() -> None:
     machine = Sql()
     fill(machine, 5)
-    cursor = machine.db.execute(forgotten)  # as in the traceback of a failed query
+    cursor = machine.db.execute("SELECT * FROM t")  # as in the traceback of a failed query
     assert machine.db.execute("SELECT count(*) FROM t").fetchone() == (6,)
     fill(machine, 5)
     assert machine.db.execute("SELECT count(*) FROM t").fetchone() == (11,)
@@ -276,6 +308,34 @@ def test_a_setting_in_the_schema_is_refused() -> None:
 
     with pytest.raises(ConfigError, match="PRAGMA"):
         Setting().applied_index()
+
+
+@pytest.mark.parametrize("mode", ["OFF", "MEMORY", "DELETE"])
+def test_another_journal_mode_is_refused(mode: str) -> None:
+    class Tuned(Sql):
+        def configure(self, db: sqlite3.Connection) -> None:
+            db.execute(f"PRAGMA journal_mode = {mode}")
+
+    with pytest.raises(ConfigError, match="journal_mode"):
+        Tuned().applied_index()
+
+
+def test_an_asynchronous_migrate_is_refused() -> None:
+    """A new database would get its version without the steps."""
+
+    class Asynchronous(Sql):
+        async def migrate(self) -> None: ...
+
+    with pytest.raises(ConfigError, match="migrate"):
+        Asynchronous()
+
+
+def test_a_start_deletes_the_copy_that_a_crash_has_left(tmp_path: Path) -> None:
+    leftover = tmp_path / "db-scratch" / "copy"
+    leftover.parent.mkdir()
+    leftover.touch()
+    Sql(tmp_path / "db").applied_index()
+    assert not leftover.exists()
 
 
 def test_a_failed_restore_keeps_the_state() -> None:
