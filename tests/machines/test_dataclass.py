@@ -163,7 +163,7 @@ def test_the_snapshot_and_the_digest_of_an_earlier_release_of_raftify() -> None:
         Path(__file__).with_name("data").joinpath("dataclass-1.jsonl").read_bytes()
     )
     assert is_same(machine, Holder([SCALARS, STRUCTURES]), {})
-    assert crc32(machine.digest()) == 2771148238
+    assert crc32(machine.digest()) == 4176985327
 
 
 def with_attribute() -> Account:
@@ -204,6 +204,30 @@ def test_the_digest_ignores_the_order_of_a_dict_and_finds_a_few_wrong_records() 
     assert differs(wrong, 0)
     assert 0 < sum(differs(wrong, index) for index in range(1, 31)) < 30
     assert machine.dump() != reordered.dump()
+
+
+@pytest.mark.parametrize("index", [0, 5])
+def test_the_digest_visits_a_shared_object_only_a_few_times(index: int) -> None:
+    def with_stages(first: int) -> Holder:
+        """Each account refers to all three of the previous stage, so there are 3^30 paths."""
+        stage = [Account(first)] * 3
+        for number in range(30):
+            stage = [Account(number, items=[*stage]) for _ in range(3)]
+        machine = Holder(stage)
+        machine.entry_index = index
+        return machine
+
+    machine = with_stages(1)
+    restored = Holder.decode(machine.encode())
+    restored.entry_index = index
+    assert machine.digest() == restored.digest() != with_stages(2).digest()
+
+
+def test_large_values_give_short_lines_and_a_short_digest() -> None:
+    """One call converts a line, and other threads wait for that call."""
+    machine = Holder([str(number) * 100_000 for number in range(100)])
+    assert max(map(len, machine.snapshot().splitlines())) < 2 << 20
+    assert len(machine.digest()) < 10_000
 
 
 # -- classes and releases -------------------------------------------------------------------
@@ -315,6 +339,7 @@ def moved(source: Any, kind: Any) -> Any:
         ("#A", " k: K = K.X", "a.k = K.Y"),
         ("#A", " options: Options = field(default_factory=Options)", "a.options.tags.add('x')"),
         ("#A", " days: list[int] = field(default_factory=lambda: [0] * 30)", "a.days.pop()"),
+        ("#A", " days: list[int] = field(default_factory=lambda: [0] * 600)", "a.days.pop()"),
         ("#A", " d: dict = field(default_factory=lambda: {2: 0, 1: 0})", "a.d.clear()"),
         ("#A", "@dataclass\nclass B(A): pass", "bank.table[1] = B(1)"),
         ("#Bank", " log: list[A] = field(default_factory=list)", "bank.log.append(a)"),
