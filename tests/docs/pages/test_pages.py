@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -28,6 +29,7 @@ WITH_BLOCKS = [page for page in PAGES if has_blocks(page) and page not in RUNBOO
 async def test_a_reader_gets_the_shown_output(page: Path, tmp_path: Path) -> None:
     async with Reader(tmp_path) as reader:
         (reader.folder / "protos").symlink_to(TOP / "protos")  # one page lets its reader copy it
+        shutil.copy(TOP / "examples/memstore/store.py", reader.folder)  # several pages do
         await reader.follow(page)
 
 

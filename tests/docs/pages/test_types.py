@@ -19,7 +19,7 @@ SETTINGS = """
 follow_imports = silent
 [mypy-cryptography.*,opentelemetry.*,rich.*]
 follow_imports = skip
-# The guides for deployments import this module of the examples.
+# Several guides import this module of the examples.
 [mypy-store]
 ignore_missing_imports = true
 # The reader of the page on other languages generates these modules.
