@@ -1,7 +1,6 @@
 """Further statements of sections 5.1 and 5.2 of the Raft paper.
 
-docs/internals/raft-paper.md lists all statements with their tests. The nodes use neither
-pre-vote nor check-quorum.
+The nodes use neither pre-vote nor check-quorum.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Further statements of sections 5.3, 5.4, 5.5, 7 and 8 of the Raft paper.
-
-docs/internals/raft-paper.md lists all statements with their tests.
-"""
+"""Further statements of sections 5.3, 5.4, 5.5, 7 and 8 of the Raft paper."""
 
 from __future__ import annotations
 

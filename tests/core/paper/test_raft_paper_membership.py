@@ -1,7 +1,6 @@
 """Section 6 of the extended Raft paper, and the thesis on membership, transfers and clients.
 
-docs/internals/raft-paper.md lists all statements with their tests. Nodes use the
-configuration that they have applied, not the latest one in their log (decision 2).
+Nodes use the configuration that they have applied, not the latest one in their log (decision 2).
 """
 
 from __future__ import annotations
