@@ -9,11 +9,14 @@ from typing import Any
 
 import pytest
 
+from raftify import Config, RaftifyError
 from raftify.core.types import Message, MessageType
 from raftify.errors import InvariantViolation
+from raftify.monitoring.poller import ClusterPoller
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.local_cluster import LocalCluster
 from tests.support.simulation import follower, simulated
+from tests.transport.custom.cluster import SECRET, cluster_of
 
 
 def record_sends(node: SimulatedNode) -> list[list[Message]]:
@@ -117,3 +120,23 @@ async def test_a_cluster_works_with_eager_tasks(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.join(await cluster.bootstrap())
         assert await asyncio.gather(*(node.raft.propose(b"%d" % n) for n in range(50)))
+
+
+@pytest.mark.real
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs eager tasks")
+async def test_an_eager_task_can_fail_before_its_owner_has_stored_it() -> None:
+    """A `MemoryNetwork` refuses a call without a wait."""
+    asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
+    async with cluster_of(2) as cluster:
+        copies = cluster.nodes[2]._node._copies
+        cluster.memory.cut("n2:1", "n1:1")
+        with pytest.raises(RaftifyError):
+            await copies.copy_state(1, timeout=5)
+        cluster.memory.heal()
+        await copies.copy_state(1, timeout=5)
+
+    before = asyncio.all_tasks()
+    network = cluster.network("poller")
+    async with ClusterPoller(["n9:1"], Config(secret=SECRET), timeout=5, network=network) as poller:
+        await poller.status()
+    assert asyncio.all_tasks() <= before
