@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -31,9 +32,11 @@ class Proxy:
     def __init__(self, target: int) -> None:
         self._target = target
         self.callers: list[asyncio.StreamWriter] = []
+        self.tasks: list[Any] = []
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.callers.append(writer)
+        self.tasks.append(asyncio.current_task())
         with suppress(OSError):
             inner_reader, inner_writer = await asyncio.open_connection("127.0.0.1", self._target)
             await asyncio.gather(_copy(reader, inner_writer), _copy(inner_reader, writer))
@@ -86,6 +89,7 @@ async def link(
         await link.deliver(1)
         yield link
         await machines.stop()
+        await asyncio.gather(*proxy.tasks)  # they close their connections
 
 
 @pytest.mark.parametrize("link", ["plain", "TLS"], indirect=True)
