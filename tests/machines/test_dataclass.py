@@ -340,6 +340,7 @@ def moved(source: Any, kind: Any) -> Any:
         ("#A", " options: Options = field(default_factory=Options)", "a.options.tags.add('x')"),
         ("#A", " days: list[int] = field(default_factory=lambda: [0] * 30)", "a.days.pop()"),
         ("#A", " days: list[int] = field(default_factory=lambda: [0] * 600)", "a.days.pop()"),
+        ("#A", " n: tuple = (((0,) * 40, *[()] * 40),) * 2", "a.n = ()"),
         ("#A", " d: dict = field(default_factory=lambda: {2: 0, 1: 0})", "a.d.clear()"),
         ("#A", "@dataclass\nclass B(A): pass", "bank.table[1] = B(1)"),
         ("#Bank", " log: list[A] = field(default_factory=list)", "bank.log.append(a)"),

@@ -42,7 +42,7 @@ class Sql(SqliteStateMachine):
         return self.apply(steps)
 
 
-def swallow(sql: str) -> Step:
+def swallow(sql: str) -> Callable[[sqlite3.Connection], None]:
     def step(db: sqlite3.Connection) -> None:
         with suppress(Exception):
             db.execute(sql)
@@ -144,6 +144,15 @@ def test_a_swallowed_full_disk_stops_the_node() -> None:
         machine.run(swallow("SELECT random()"), swallow("INSERT INTO t (v) VALUES (zeroblob(1e6))"))
     assert machine.applied_index() == 0
 
+    def fill_in_a_handler(db: sqlite3.Connection) -> None:
+        try:
+            db.execute("INSERT INTO t VALUES (1, 1)")
+        except* sqlite3.IntegrityError:
+            swallow("INSERT INTO t (v) VALUES (zeroblob(1e6))")(db)
+
+    with pytest.raises(StorageError, match="full"):
+        machine.run(fill_in_a_handler)
+
 
 def test_no_script_runs_after_a_swallowed_rollback() -> None:
     machine = Sql()
@@ -231,9 +240,10 @@ def test_only_apply_can_write() -> None:
 def test_a_read_cannot_begin_a_transaction(begin: str) -> None:
     """After the next entry, `db` would be another connection."""
     machine = Sql()
-    with pytest.raises(sqlite3.ProgrammingError):
-        machine.db.execute(begin)
-    assert not machine.db.in_transaction
+    for run in (machine.db.execute, machine.db.executescript):
+        with pytest.raises(sqlite3.ProgrammingError):
+            run(begin)
+        assert not machine.db.in_transaction
 
 
 def test_a_forgotten_read_does_not_hide_later_entries() -> None:
