@@ -170,7 +170,7 @@ def test_minority_receives_snapshot_that_replaces_its_entries() -> None:
 
 def test_frozen_node_receives_messages_of_both_leaders_at_once() -> None:
     counter = MessageCounter()
-    for seed in range(12):
+    for seed in range(80):  # about one of ten has such a message
         assert run_fault(freeze_across_elections, seed, counter, size=5) == []
         if counter.replaced_unwritten >= 3:
             break
