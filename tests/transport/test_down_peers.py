@@ -12,10 +12,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import grpc
 import pytest
 
 from raftify.config import Config
 from raftify.peers import Peer
+from raftify.transport.outgoing.peer_stream import PeerStream
 from tests.support.certificates import HOST, Authority
 from tests.support.ports import free_port
 from tests.transport.fakes import Machines, Running, message, until
@@ -144,3 +146,31 @@ async def test_a_living_peer_is_not_down(
     await until(connected.is_set)
     await link.deliver(3)
     assert link.sender.node.down == []
+
+
+@pytest.mark.parametrize("link", ["plain"], indirect=True)
+@pytest.mark.parametrize(
+    ("state", "is_kept"),
+    [(grpc.ChannelConnectivity.IDLE, True), (grpc.ChannelConnectivity.READY, False)],
+)
+async def test_only_a_channel_that_offers_a_lost_connection_is_replaced(
+    link: Link, state: grpc.ChannelConnectivity, is_kept: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A race in gRPC decides the state directly after a reset, so the test sets it."""
+    stream = link.sender.transport._streams[2]
+    assert isinstance(stream, PeerStream)
+    dialer = stream._dialer
+    channel = dialer._channel
+    assert channel is not None
+    offered: list[bool] = []
+
+    async def next_attempt(*, timeout: float) -> Any:
+        monkeypatch.undo()
+        offered.append(dialer._channel is channel)
+        return await dialer.stub(timeout=timeout)
+
+    monkeypatch.setattr(channel, "get_state", lambda: state)
+    monkeypatch.setattr(dialer, "stub", next_attempt)
+    link.proxy.reset()
+    await link.deliver(2)
+    assert offered == [is_kept]
