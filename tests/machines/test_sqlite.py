@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from decimal import Decimal
 from io import BytesIO
@@ -154,6 +154,18 @@ def test_a_swallowed_full_disk_stops_the_node() -> None:
         machine.run(fill_in_a_handler)
 
 
+def test_a_constraint_keeps_its_error_in_a_handler_of_the_rows() -> None:
+    def rows(db: sqlite3.Connection) -> Iterator[tuple[str]]:
+        try:
+            raise KeyError
+        except KeyError:
+            db.execute("INSERT INTO t VALUES (1, 1)")
+        yield ("two",)
+
+    with pytest.raises(RejectEntry, match="UNIQUE"):
+        Sql().run(lambda db: db.executemany("INSERT INTO t (v) VALUES (?)", rows(db)))
+
+
 def test_no_script_runs_after_a_swallowed_rollback() -> None:
     machine = Sql()
     before = machine.dump()
@@ -244,6 +256,14 @@ def test_a_read_cannot_begin_a_transaction(begin: str) -> None:
         with pytest.raises(sqlite3.ProgrammingError):
             run(begin)
         assert not machine.db.in_transaction
+
+
+def test_a_failed_script_of_a_read_does_not_disturb_later_reads() -> None:
+    machine = Sql()
+    with pytest.raises(sqlite3.OperationalError):
+        machine.db.executescript("BEGIN; SELECT * FROM t; SELECT * FROM missing; COMMIT")
+    fill(machine, 5)
+    assert machine.db.execute("SELECT count(*) FROM t").fetchone() == (6,)
 
 
 def test_a_forgotten_read_does_not_hide_later_entries() -> None:
