@@ -371,6 +371,8 @@ async def _wait_for_members(cluster: SimulatedCluster) -> None:
     """Wait until all members run, and all other nodes have stopped.
 
     Also waits for writes that began on a slow disk: a leader may still step down because of them.
+    And it waits until the membership has each new address: a write that a follower is forwarding to
+    the leader's old address can end with OutcomeUnknown at that change.
     """
     while True:
         leader = await cluster.leader(RECOVERY_TIMEOUT)
@@ -385,7 +387,9 @@ async def _wait_for_members(cluster: SimulatedCluster) -> None:
                 await node.stop()
                 cluster.nodes.pop(node.id, None)
         if set(cluster.nodes) == set(membership.member_ids()) and all(
-            node.running and node.write_stalled_seconds() < _MAX_WRITE_SECONDS
+            node.running
+            and node.write_stalled_seconds() < _MAX_WRITE_SECONDS
+            and membership.address_of(node.id) == node.address
             for node in cluster.nodes.values()
         ):
             return
