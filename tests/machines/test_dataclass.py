@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import enum
+import gc
 import math
 import sys
+import tracemalloc
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields, is_dataclass
@@ -228,6 +230,23 @@ def test_large_values_give_short_lines_and_a_short_digest() -> None:
     machine = Holder([str(number) * 100_000 for number in range(100)])
     assert max(map(len, machine.snapshot().splitlines())) < 2 << 20
     assert len(machine.digest()) < 10_000
+
+
+@pytest.mark.parametrize("method", [Holder.snapshot, Holder.digest, Holder.dump])
+def test_no_memory_waits_for_the_garbage_collector(method: Callable[[Holder], object]) -> None:
+    """A full collection is rare in a large state, so the memory of many calls would add up."""
+    gc.disable()
+    tracemalloc.start()
+    try:
+        machine = Holder([Account(number) for number in range(5_000)])
+        state_bytes, _ = tracemalloc.get_traced_memory()
+        method(machine)
+        machine.restore(Holder().snapshot())
+        remaining_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        gc.enable()
+    assert remaining_bytes < state_bytes / 4  # the free lists of CPython keep about 120 KB
 
 
 # -- classes and releases -------------------------------------------------------------------
