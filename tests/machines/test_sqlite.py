@@ -10,7 +10,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from decimal import Decimal
 from io import BytesIO
 from pathlib import Path
@@ -450,6 +450,63 @@ def test_a_full_disk_during_a_restore_keeps_the_state() -> None:
     with pytest.raises(StorageError, match="full"):
         machine.restore(large.snapshot())
     assert (machine.dump(), machine.applied_index()) == (before, 1)
+
+
+@contextmanager
+def largest_file(size: int) -> Iterator[None]:
+    """Let the kernel refuse each write beyond `size` bytes of a file, as on a full disk."""
+    resource = pytest.importorskip("resource")
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+
+
+# The small entry fails in its commit. The large one exceeds the cache, and fails in a statement.
+@pytest.mark.parametrize("size", [100_000, 5_000_000])
+def test_a_disk_that_fills_while_the_wal_grows_keeps_the_entries_and_the_snapshot(
+    tmp_path: Path, size: int
+) -> None:
+    machine, file = Sql(tmp_path / "db"), BytesIO()
+    insert = swallow(f"INSERT INTO stamped VALUES (zeroblob({size}), 0, 0)")
+    fill(machine, 10)
+    at_snapshot = machine.dump()
+    finish = machine.write_snapshot(file)  # until its end, no checkpoint can empty the WAL
+    fill(machine, 5000)
+    before = machine.dump(), machine.applied_index()
+    with largest_file((tmp_path / "db-wal").stat().st_size + 50_000):
+        with pytest.raises(StorageError):
+            machine.run(insert)
+        finish()
+        machine.close()
+    assert Sql.decode(file.getvalue()).dump() == at_snapshot
+
+    restarted = Sql(tmp_path / "db")
+    assert (restarted.dump(), restarted.applied_index()) == before
+    restarted.run(insert)
+    assert restarted.db.execute("SELECT length(v) FROM stamped").fetchall() == [(size,)]
+
+
+# With space for all of the snapshot, only the WAL is too large, because its pages have headers.
+@pytest.mark.parametrize(("share", "error"), [(0.5, OSError), (1, StorageError)])
+def test_a_restore_can_be_repeated_after_its_copy_or_its_wal_has_filled_the_disk(
+    tmp_path: Path, share: float, error: type[Exception]
+) -> None:
+    machine, large = Sql(tmp_path / "db"), Sql()
+    fill(machine, 1)
+    fill(large, 5000)
+    before, snapshot = machine.dump(), large.snapshot()
+    machine.entry_index = 9
+    with largest_file(int(share * len(snapshot))), pytest.raises(error):
+        machine.restore(snapshot)
+    assert not [*(tmp_path / "db-scratch").iterdir()]
+    machine.close()
+
+    assert (machine.dump(), machine.applied_index()) == (before, 1)
+    machine.restore(snapshot)
+    assert (machine.dump(), machine.applied_index()) == (large.dump(), 9)
 
 
 # -- migrations -----------------------------------------------------------------------------
