@@ -25,7 +25,7 @@ from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.chaos.faults import FAULTS
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
 from tests.robustness.chaos.power.cluster import missing_requirement
-from tests.robustness.chaos.power.faults import POWER_FAULTS
+from tests.robustness.chaos.power.faults import power_faults
 from tests.robustness.chaos.power.runner import PowerRun
 from tests.robustness.chaos.report import as_json, as_text
 from tests.robustness.chaos.runner import ChaosRun, Findings, select
@@ -89,11 +89,12 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument("--results", type=Path, default=Path("bench-results"))
     arguments = parser.parse_args()
-    names = [*FAULTS, *(POWER_FAULTS if arguments.power_rounds else ())]
+    power_names = list(power_faults(in_sqlite=arguments.sqlite))
+    names = [*FAULTS, *(power_names if arguments.power_rounds else ())]
     for part in arguments.only.split(","):
         if not select(names, part):
             parser.error(f"--only: no fault name contains {part!r}; choose from {names}")
-    if not select(POWER_FAULTS, arguments.only):
+    if not select(power_names, arguments.only):
         arguments.power_rounds = 0
     return arguments
 

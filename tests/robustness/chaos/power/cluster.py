@@ -31,11 +31,13 @@ class Moment(NamedTuple):
         pattern: a regular expression for the steps that count.
         steps: the power fails before a random one of the next so many steps that count.
         seconds: the power fails after this time if the disk has had fewer steps.
+        after: a regular expression for a step that must occur before the others count.
     """
 
     pattern: str
     steps: int
     seconds: float
+    after: str = ""
 
 
 #: The first start, in which the members create the cluster.
@@ -132,7 +134,7 @@ class PowerCluster(Cluster):
 
     async def cut_power(
         self, machines: list[Machine], moment: Moment, *, command: str = "", loss: str = ""
-    ) -> None:
+    ) -> str:
         """Cut the power of `machines` at the same moment, and restore it. Start no node.
 
         Args:
@@ -140,6 +142,9 @@ class PowerCluster(Cluster):
                 fails then.
             command: is sent to all these nodes when the cut is planned.
             loss: a key of `LOSSES`; by default a random one.
+
+        Returns:
+            The step before which the power has failed, or "" if the moment has not come.
 
         Raises:
             NotRecovered: a node has exited for another reason than the cut or the command "quit".
@@ -151,13 +156,13 @@ class PowerCluster(Cluster):
             if not child.running:
                 await self._check_exit_code(machine, child, -signal.SIGKILL)
         skip = self.random.randrange(moment.steps)
-        await self.disks.call("plan_cut", pids, paths[0], moment.pattern, skip)
+        await self.disks.call("plan_cut", pids, paths[0], moment.pattern, skip, moment.after)
         async with asyncio.TaskGroup() as group:
             for child in children if command else ():
                 group.create_task(_send(child, command))
             with suppress(TimeoutError):
                 await asyncio.wait_for(children[0].gone(), moment.seconds)
-            step = await self.disks.call("finish_cut")
+            step: str = await self.disks.call("finish_cut")
         loss = loss or self.random.choice(list(LOSSES))
         self.events["power cuts"] += 1
         self.events["cuts at a chosen step"] += bool(step)
@@ -170,6 +175,7 @@ class PowerCluster(Cluster):
             self.events.update(lost)
             when = f"before {machines[0].name}: {step}" if step else "between two steps"
             self.note(machine, f"power cut {when}; the disk loses {loss}: {lost}")
+        return step
 
     def note(self, machine: Machine, text: str) -> None:
         """Add a line to the log of a node that is not running, to explain its next start."""

@@ -44,6 +44,7 @@ class _Cut:
     Attributes:
         processes: a pidfd for the node of each disk. Unlike a process id, it cannot refer to
             another process after the node has exited.
+        after: the step that must occur before any step counts; None if it has occurred.
         step: the step before which the power has failed; "" if it has failed between two steps, and
             None if it has not failed yet.
     """
@@ -52,6 +53,7 @@ class _Cut:
     watched_disk: str
     pattern: re.Pattern[str]
     steps_left: int
+    after: re.Pattern[str] | None
     step: str | None = None
 
 
@@ -75,17 +77,21 @@ class Disks:
         """Unmount a disk, and discard its content."""
         await self._mounts.pop(path).unmount()
 
-    async def plan_cut(self, pids: dict[str, int], disk: str, pattern: str, skip: int) -> None:
+    async def plan_cut(
+        self, pids: dict[str, int], disk: str, pattern: str, skip: int, after: str
+    ) -> None:
         """Plan a power cut before a step of `disk`.
 
         Args:
             pids: the disks that lose power, each with the process id of its node.
             pattern: only the steps whose descriptions contain this regular expression count.
             skip: the number of such steps that still succeed.
+            after: if not empty, steps count only after one that contains this regular expression.
         """
         processes = {path: pidfd_open(pid) for path, pid in pids.items()}
         with self._lock:
-            self._cut = _Cut(processes, disk, re.compile(pattern), skip)
+            first = re.compile(after) if after else None
+            self._cut = _Cut(processes, disk, re.compile(pattern), skip, first)
 
     async def finish_cut(self) -> str | None:
         """Execute the planned cut now, unless its step has occurred. Return `_Cut.step`."""
@@ -113,12 +119,19 @@ class Disks:
     def _before_step(self, path: str, step: str) -> None:
         with self._lock:
             cut = self._cut
-            if cut and cut.step is None and cut.watched_disk == path and cut.pattern.search(step):
-                if cut.steps_left == 0:
-                    self._execute(cut, step)
-                cut.steps_left -= 1
+            if cut and cut.step is None and cut.watched_disk == path:
+                self._count(cut, step)
             if path in self._without_power:
                 raise os_error(errno.EIO)
+
+    def _count(self, cut: _Cut, step: str) -> None:
+        if cut.after is not None:
+            if cut.after.search(step):
+                cut.after = None
+        elif cut.pattern.search(step):
+            if cut.steps_left == 0:
+                self._execute(cut, step)
+            cut.steps_left -= 1
 
     def _execute(self, cut: _Cut, step: str) -> None:
         cut.step = step

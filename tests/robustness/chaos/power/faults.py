@@ -37,6 +37,28 @@ _STOPPING = (Moment("^(?!write|sync .*log.tail)", 10, 5.0), Moment("^(?!.*log.ta
 _SNAPSHOT = (Moment("snapshots", 6, 1.0), Moment("snapshots|log.mdb", 15, 1.0))
 _RECEIVING = (Moment("snapshots", 7, 5.0), Moment("^(?!write|sync .*log.tail)", 30, 5.0))
 
+# These moments are in the files of SQLite. Each one is tested, and the run fails if it does not
+# come. A checkpoint writes the pages of the WAL into the database, and then syncs the database.
+_CHECKPOINT_ENDS = "^sync .*state.sqlite$"
+_RESTORE_BEGINS = "^create .*sqlite-scratch/.*/copy$"
+_AROUND_A_CHECKPOINT = (
+    Moment(_CHECKPOINT_ENDS, 1, 30.0),
+    Moment("", 1, 30.0, after=_CHECKPOINT_ENDS),
+    # Later entries overwrite the old WAL, and a snapshot lets the node compact its log.
+    Moment("^write .*sqlite-wal", 50, 30.0, after="^write .*state.sqlite$"),
+    Moment("^sync .*log.mdb", 4, 30.0, after="^rename .*snapshots"),
+)
+_DURING_A_RESTORE = tuple(
+    Moment(pattern, steps, 30.0, after=_RESTORE_BEGINS)
+    for pattern, steps in (
+        ("^write .*scratch", 1),
+        ("^write .*sqlite-wal", 8),
+        ("^remove .*scratch/.*/copy$", 1),  # the transaction is complete, but not synced
+        (_CHECKPOINT_ENDS, 1),
+        ("^truncate .*sqlite-wal", 1),
+    )
+)
+
 #: The number of bits that are flipped at once, each in a random file.
 _FLIPS = (1, 3, 10)
 #: The structure of an LMDB page is in its first bytes: the header, the pointers, the meta data.
@@ -98,12 +120,44 @@ async def during_snapshot(context: PowerContext, victims: list[Machine]) -> None
 async def during_catch_up(context: PowerContext, victims: list[Machine]) -> None:
     """Cut the power while the first node receives a snapshot, because it was down for too long."""
     cluster = context.cluster
-    await cluster.end(victims[0])
-    await context.write()
-    for machine in cluster.running():
-        await machine.node.call("snapshot")
+    await _leave_behind(context, victims[0])
     await cluster.begin_starts(victims[:1])
     await cluster.cut_power(victims, context.random.choice(_RECEIVING))
+    await cluster.start_all(victims)
+
+
+async def _leave_behind(context: PowerContext, victim: Machine) -> None:
+    """Stop a node, and remove the entries that it needs from the logs of the others."""
+    await context.cluster.end(victim)
+    await context.write()
+    for machine in context.cluster.running():
+        await machine.node.call("snapshot")
+
+
+async def around_checkpoint(context: PowerContext, victims: list[Machine]) -> None:
+    """Cut the power during a checkpoint of the first node's SQLite, and at steps after it."""
+    for moment in _AROUND_A_CHECKPOINT:
+        await _cut_exactly(context.cluster, victims, moment)
+        await context.check()
+
+
+async def during_restore(context: PowerContext, victims: list[Machine]) -> None:
+    """Cut the power at each stage in which the first node's SQLite restores a snapshot."""
+    cluster = context.cluster
+    for moment in _DURING_A_RESTORE:
+        await _leave_behind(context, victims[0])
+        # With more writes, the node could need another snapshot, which would replace wrong data.
+        async with context.workload.paused():
+            await cluster.begin_starts(victims[:1])
+            await _cut_exactly(cluster, victims, moment)
+            await cluster.wait_recovered()
+        await context.check()
+
+
+async def _cut_exactly(cluster: PowerCluster, victims: list[Machine], moment: Moment) -> None:
+    """Cut the power at `moment`, and start the nodes again."""
+    if not await cluster.cut_power(victims, moment):
+        raise NotRecovered(f"the disk of {victims[0].name} has not reached {moment}")
     await cluster.start_all(victims)
 
 
@@ -222,7 +276,8 @@ async def _power_cut(context: PowerContext, *, scope: str, situation: _Situation
     await situation(context, await context.victims(scope))
 
 
-POWER_FAULTS: dict[str, Callable[[PowerContext], Awaitable[None]]] = {
+_Fault = Callable[[PowerContext], Awaitable[None]]
+_FAULTS: dict[str, _Fault] = {
     **{
         f"power cut of {scope}: {name}": partial(_power_cut, scope=scope, situation=situation)
         for scope in ("one", "a majority", "all")
@@ -231,3 +286,12 @@ POWER_FAULTS: dict[str, Callable[[PowerContext], Awaitable[None]]] = {
     "flipped bits after a stop": partial(flipped_bits, clean_stop=True),
     "flipped bits after a crash": partial(flipped_bits, clean_stop=False),
 }
+_SQLITE_FAULTS: dict[str, _Fault] = {
+    "power cut of all: checkpoint": partial(_power_cut, scope="all", situation=around_checkpoint),
+    "power cut of all: restore": partial(_power_cut, scope="all", situation=during_restore),
+}
+
+
+def power_faults(*, in_sqlite: bool) -> dict[str, _Fault]:
+    """Return the faults by name, for a state in SQLite or in memory."""
+    return _FAULTS | _SQLITE_FAULTS if in_sqlite else _FAULTS

@@ -11,7 +11,7 @@ from tests.robustness.chaos.cluster import Cluster
 from tests.robustness.chaos.context import RunContext
 from tests.robustness.chaos.namespaces import NamespaceNetwork
 from tests.robustness.chaos.power.cluster import PowerCluster, PowerVolume
-from tests.robustness.chaos.power.faults import POWER_FAULTS, PowerContext
+from tests.robustness.chaos.power.faults import PowerContext, power_faults
 from tests.robustness.chaos.runner import ChaosRun, select
 from tests.robustness.chaos.workload import Workload
 
@@ -35,7 +35,7 @@ class PowerRun(ChaosRun):
 
     def _plan(self, cycles: int, only: str) -> list[str]:
         """Each fault occurs `cycles` times."""
-        names = select(POWER_FAULTS, only) * cycles
+        names = select(power_faults(in_sqlite=self.in_sqlite), only) * cycles
         self._random.shuffle(names)
         return names
 
@@ -64,7 +64,8 @@ class PowerRun(ChaosRun):
         cluster = context.cluster
         assert isinstance(cluster, PowerCluster)
         check = partial(self._check_members, cluster, context.workload)
-        await POWER_FAULTS[name](PowerContext(cluster, context.workload, context.random, check))
+        fault = power_faults(in_sqlite=self.in_sqlite)[name]
+        await fault(PowerContext(cluster, context.workload, context.random, check))
         await check()
 
     async def _check_members(self, cluster: Cluster, workload: Workload) -> None:

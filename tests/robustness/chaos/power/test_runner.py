@@ -24,9 +24,15 @@ def run_chaos(results: Path, *arguments: str) -> subprocess.CompletedProcess[str
 
 @pytest.mark.real
 @pytest.mark.timeout(180)
-def test_acknowledged_writes_survive_a_power_cut_of_all_members(tmp_path: Path) -> None:
-    """Three real processes lose all data that they have not synced. It needs root and /dev/fuse."""
-    result = run_chaos(tmp_path, "--only", "power cut of all: writes")
+@pytest.mark.parametrize(
+    ("situation", "options"),
+    [("writes", []), ("checkpoint", ["--sqlite"]), ("restore", ["--sqlite"])],
+)
+def test_acknowledged_writes_survive_a_power_cut_of_all_members(
+    tmp_path: Path, situation: str, options: list[str]
+) -> None:
+    """Three real processes lose data that they have not synced. It needs root and /dev/fuse."""
+    result = run_chaos(tmp_path, "--only", f"power cut of all: {situation}", *options)
     if result.returncode == 2 and "cannot test power cuts" in result.stdout:
         pytest.skip(result.stdout.strip())
     assert result.returncode == 0, result.stdout + result.stderr
