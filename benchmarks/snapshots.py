@@ -2,12 +2,16 @@
 
 Three nodes keep the records in dataclasses, and one of them writes all the time. Then one node
 takes a snapshot of the same records in SQLite.
+
+A full garbage collection visits each record, and stalls the event loop also without snapshots. So
+the result has the longest stall with and without the time of these collections.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import itertools
 import sys
 from collections.abc import Iterator
@@ -43,10 +47,26 @@ class Records(DataclassStateMachine):
         return entry.value
 
 
+class FullCollections:
+    """Measures the `seconds` of all full garbage collections since its creation."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self._start = 0.0
+        gc.callbacks.append(self._on_collection)
+
+    def _on_collection(self, phase: str, info: dict[str, int]) -> None:
+        if phase == "start":
+            self._start = perf_counter()
+        elif info["generation"] == 2:
+            self.seconds += perf_counter() - self._start
+
+
 async def run_node(setup: Setup) -> None:
     keys = int(sys.argv[2])
     entries = _entries(keys)
     machine = Records({each.key: each for each in itertools.islice(entries, keys)})
+    collections = FullCollections()
 
     async def state() -> dict[str, object]:
         return state_of(raft, 0)
@@ -54,7 +74,7 @@ async def run_node(setup: Setup) -> None:
     async def observe(seconds: float, callers: int) -> dict[str, float]:
         """Write with `callers` tasks, and watch the event loop."""
         end = perf_counter() + seconds
-        found = dict.fromkeys(("writes", "failed", "downtime", "stall"), 0.0)
+        found = dict.fromkeys(("writes", "failed", "downtime", "stall", "other stall"), 0.0)
         snapshots = {raft.metrics().snapshot}
         last_write = perf_counter()
 
@@ -72,8 +92,12 @@ async def run_node(setup: Setup) -> None:
 
         async def watch() -> None:
             while (before := perf_counter()) < end:
+                collected_before = collections.seconds
                 await asyncio.sleep(0.01)
-                found["stall"] = max(found["stall"], perf_counter() - before - 0.01)
+                stall = perf_counter() - before - 0.01
+                other_stall = stall - (collections.seconds - collected_before)
+                found["stall"] = max(found["stall"], stall)
+                found["other stall"] = max(found["other stall"], other_stall)
                 snapshots.add(raft.metrics().snapshot)
 
         await asyncio.gather(watch(), *(write() for _ in range(callers)))
@@ -101,6 +125,10 @@ async def measure_dataclasses(keys: int, seconds: float) -> list[list[str]]:
         ["snapshots of each node", f"{min(each['snapshots'] for each in found)}"],
         ["longest downtime of the writes", f"{writer['downtime']:.2f} s"],
         ["longest stall of an event loop", f"{max(each['stall'] for each in found):.2f} s"],
+        [
+            "the same, without the time of full garbage collections",
+            f"{max(each['other stall'] for each in found):.2f} s",
+        ],
     ]
 
 
