@@ -260,8 +260,9 @@ def test_a_read_cannot_begin_a_transaction(begin: str) -> None:
 
 def test_a_failed_script_of_a_read_does_not_disturb_later_reads() -> None:
     machine = Sql()
-    with pytest.raises(sqlite3.OperationalError):
+    with pytest.raises(sqlite3.ProgrammingError):
         machine.db.executescript("BEGIN; SELECT * FROM t; SELECT * FROM missing; COMMIT")
+    assert machine.db.execute("SELECT count(*) FROM t").fetchone() == (1,)
     fill(machine, 5)
     assert machine.db.execute("SELECT count(*) FROM t").fetchone() == (6,)
 
@@ -311,6 +312,15 @@ def rows_in_another_process(path: Path) -> int:
     program = """import sqlite3, sys; db = sqlite3.connect(sys.argv[1])
 print(db.execute('SELECT count(*) FROM t').fetchone()[0]); db.close()"""
     return int(subprocess.check_output([sys.executable, "-c", program, path]))
+
+
+def test_each_connection_that_can_make_a_checkpoint_syncs_it(tmp_path: Path) -> None:
+    """The power cuts mostly meet the checkpoints of snapshots, and rarely those of the writer."""
+    machine = Sql(tmp_path / "db")
+    finish = machine.write_snapshot(BytesIO())
+    connections = machine._file.writer, *machine._file._pins
+    assert [db.own("PRAGMA synchronous")[0][0] > 0 for db in connections] == [True, True]
+    finish()
 
 
 def test_another_program_can_read_after_a_snapshot(tmp_path: Path) -> None:
