@@ -1,4 +1,4 @@
-"""Finds the place of an error in the user's code."""
+"""Finds the place of an error in the user's code, and frees the frames of a handled error."""
 
 from __future__ import annotations
 
@@ -55,3 +55,16 @@ def _is_framework(file: str) -> bool:
 def with_place(text: str, place: str) -> str:
     """Return the message of an error for a caller, with `place` unless it is empty."""
     return f"{short_line(text, _TEXT_BYTES)} (at {place})" if place else text
+
+
+def drop_tracebacks(error: BaseException | None) -> None:
+    """Remove the tracebacks of a handled error and of its causes, after it was logged.
+
+    The frames have the variables of the failed call, such as a whole state or snapshot. They are
+    usually in a reference cycle with the future that had the error. A full garbage collection is
+    rare in a large state, so each repetition of the failure would add that memory again.
+    """
+    if error is not None and error.__traceback__ is not None:
+        error.__traceback__ = None
+        drop_tracebacks(error.__cause__)
+        drop_tracebacks(error.__context__)

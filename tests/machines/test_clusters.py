@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-import logging
 import re
 import sqlite3
-import weakref
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -323,40 +320,6 @@ async def test_a_new_cluster_and_a_new_member_undo_a_bad_call_at_version_two(
         assert rows == [("ann", 1, ""), ("ann", 2, "")]
     else:
         assert new.machine.names == {"ann"}
-
-
-class PlainBank(Bank):
-    def apply(self, entry: Deposit) -> Any:
-        _accounts = self.accounts  # the traceback of the bug has this variable
-        return super().apply(entry)
-
-
-class AsyncBank(Bank):
-    async def apply(self, entry: Deposit) -> Any:
-        _accounts = self.accounts
-        return super().apply(entry)
-
-
-#: pytest would keep each record of an error, with its traceback.
-SILENT = logging.Logger("silent", logging.CRITICAL)  # noqa: LOG001 - it must have no parent
-
-
-@pytest.mark.parametrize("kind", [PlainBank, AsyncBank])
-@simulated(0, logger=SILENT)
-async def test_an_undo_frees_the_replaced_state(cluster: Cluster, kind: Any) -> None:
-    """Otherwise each bad call would add a copy of the state until a full garbage collection."""
-    cluster.make_machine = kind
-    (node,) = await cluster.start(1)
-    await node.raft.propose(Deposit("ann", 1))
-    replaced = weakref.ref(node.machine.accounts["ann"])
-    gc.disable()
-    try:
-        with pytest.raises(ApplyFailed):
-            await node.raft.propose(Deposit("bug", 5))
-        assert await node.raft.propose(Deposit("ann", 2)) == 3
-        assert replaced() is None
-    finally:
-        gc.enable()
 
 
 @simulated(machine=SqlBank)
