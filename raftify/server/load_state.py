@@ -68,6 +68,12 @@ async def load_state(
     context.state.conf_applied_index = latest.metadata.index
     if runner.has_own_files and runner.sessions.release != context.state.release:
         snapshots.want()  # an undo restores the snapshot, for which this release may lack code
+    # As leader, this node sends the entries that it has kept before the snapshot. It must then know
+    # their rejections, or a late member would learn the commit of a failed entry without one.
+    async for entries in read_log(storage, storage.first_index() - 1, latest.metadata.index):
+        for entry in entries:
+            if isinstance(command := entry.context and state_command(entry), RejectFailed):
+                failed_entries.on_rejected(entry.index, command)
     # The stored commit index can be older than these other signs of a commit.
     stored_commit = storage.initial_state().hard_state.commit
     commit = max(stored_commit, runner.stored_index, context.state.membership.index)
