@@ -65,6 +65,6 @@ def drop_tracebacks(error: BaseException | None) -> None:
     rare in a large state, so each repetition of the failure would add that memory again.
     """
     if error is not None and error.__traceback__ is not None:
-        error.__traceback__ = None
+        error.with_traceback(None)  # a frozen dataclass would refuse an assignment
         drop_tracebacks(error.__cause__)
         drop_tracebacks(error.__context__)

@@ -11,6 +11,7 @@ import gc
 import logging
 import weakref
 from collections.abc import Iterator
+from dataclasses import dataclass
 from io import BytesIO
 
 import pytest
@@ -26,6 +27,13 @@ SILENT = logging.Logger("silent", logging.CRITICAL)  # noqa: LOG001 - it must ha
 
 class Data:
     """Stands for a state or a snapshot."""
+
+
+@dataclass(frozen=True)
+class Frozen(Exception):
+    """An exception of a program that refuses each assignment, also to `__traceback__`."""
+
+    text: str
 
 
 class Failing(AbstractStateMachine):
@@ -67,16 +75,17 @@ def node(machine: Failing) -> Raft[Failing]:
     return Raft.bootstrap(1, free_address(), MemStorage.create(), machine, logger=SILENT)
 
 
-async def test_an_undone_entry() -> None:
+@pytest.mark.parametrize("error", [ValueError, Frozen])
+async def test_an_undone_entry(error: type[Exception]) -> None:
     async with node(machine := Failing()) as raft:
-        machine.failing = "apply"
+        machine.failing, machine.error = "apply", error
         with pytest.raises(ApplyFailed):
             await raft.propose(b"bad")
         await raft.propose(b"good")
         assert not machine.alive
 
 
-@pytest.mark.parametrize("error", [ValueError, StorageFull])
+@pytest.mark.parametrize("error", [ValueError, Frozen, StorageFull])
 async def test_a_failed_snapshot(error: type[Exception]) -> None:
     async with node(machine := Failing()) as raft:
         await raft.propose(b"first")
