@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import re
+import shutil
 import signal
 import sys
 from asyncio.subprocess import PIPE, Process
@@ -34,10 +35,10 @@ def with_free_ports(text: str) -> str:
 
 
 @asynccontextmanager
-async def _bash(folder: Path) -> AsyncIterator[Process]:
+async def _bash(folder: Path, python_path: str) -> AsyncIterator[Process]:
     """Run a shell in which this Python's environment is active. End it with all its jobs."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = os.environ | {"PATH": path, "PYTHONPATH": str(TOP), "COLUMNS": "100"}
+    environment = os.environ | {"PATH": path, "PYTHONPATH": python_path, "COLUMNS": "100"}
     shell = await asyncio.create_subprocess_exec(
         "bash", stdin=PIPE, stdout=PIPE, cwd=folder, env=environment, start_new_session=True
     )
@@ -50,12 +51,19 @@ async def _bash(folder: Path) -> AsyncIterator[Process]:
 
 
 class Reader(AsyncExitStack):
-    """One reader with a terminal and a Python interpreter, in a new folder below `directory`."""
+    """One reader with a terminal and a Python interpreter, in a new folder below `directory`.
 
-    def __init__(self, directory: Path) -> None:
+    `checkout` has the examples and the other files that the pages refer to. The package raftify is
+    always the current one.
+    """
+
+    def __init__(self, directory: Path, checkout: Path = TOP) -> None:
         super().__init__()
         self.folder = directory / "reader"
         self.folder.mkdir()
+        (self.folder / "protos").symlink_to(checkout / "protos")  # one page lets its reader copy it
+        shutil.copy(checkout / "examples/memstore/store.py", self.folder)  # several pages do
+        self._python_path = f"{checkout}{os.pathsep}{TOP}"
         self._stdout = directory / "stdout.txt"
         self._stderr = directory / "stderr.txt"
         self._python_errors = directory / "python.txt"
@@ -91,7 +99,7 @@ class Reader(AsyncExitStack):
     async def _run_snippet(self, page: Path, block: Block) -> str:
         if self._python is None:
             errors = self.enter_context(self._python_errors.open("wb"))
-            path = f"{self.folder}{os.pathsep}{TOP}"
+            path = f"{self.folder}{os.pathsep}{self._python_path}"
             arguments = "-m", "tests.docs.pages.interpreter", _END
             self._python = await self.enter_async_context(
                 program(*arguments, cwd=self.folder, stderr=errors, PYTHONPATH=path)
@@ -114,7 +122,7 @@ class Reader(AsyncExitStack):
     async def run(self, command: str) -> tuple[int, str, str]:
         """Run a command in the terminal. Return its exit code, its stdout and its stderr."""
         if self._shell is None:
-            self._shell = await self.enter_async_context(_bash(self.folder))
+            self._shell = await self.enter_async_context(_bash(self.folder, self._python_path))
         files = self._stdout, self._stderr
         for file in files:
             file.unlink(missing_ok=True)  # a background job can still have the last one open

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
 
-from examples.support.children import TOP
 from tests.docs.pages.blocks import PAGES, has_blocks
 from tests.docs.pages.reader import Reader
 from tests.support.pages import DOCS
@@ -28,8 +26,6 @@ WITH_BLOCKS = [page for page in PAGES if has_blocks(page) and page not in RUNBOO
 @pytest.mark.parametrize("page", WITH_BLOCKS, ids=name_of)
 async def test_a_reader_gets_the_shown_output(page: Path, tmp_path: Path) -> None:
     async with Reader(tmp_path) as reader:
-        (reader.folder / "protos").symlink_to(TOP / "protos")  # one page lets its reader copy it
-        shutil.copy(TOP / "examples/memstore/store.py", reader.folder)  # several pages do
         await reader.follow(page)
 
 
