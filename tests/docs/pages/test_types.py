@@ -46,7 +46,8 @@ def write_package(package: Path, page: Path) -> None:
 @pytest.mark.timeout(300)
 async def test_programs_and_documented_code_have_correct_types(tmp_path: Path) -> None:
     """One run of mypy checks all files, because most of its time is spent on raftify itself."""
-    files = [Path(__file__).parents[1] / "user_program.py"]
+    folder = Path(__file__).parent
+    files = [folder.parent / "user_program.py", folder / "typed_calls.py"]
     for page in (TOP / "README.md", *PAGES):
         files.append(tmp_path / re.sub(r"\W", "_", str(page.relative_to(TOP))))
         write_package(files[-1], page)
