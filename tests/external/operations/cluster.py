@@ -124,8 +124,8 @@ class Cluster:
     def writing(self, *others: str) -> AbstractContextManager[None]:
         return self.site.writing([f"{n}:7171" for n in (*self.nodes, *others)], "certs/shop")
 
-    def voters(self) -> dict[str, int]:
-        status = json.loads(self.shell(f"{STATUS} --voters 5 --json"))
+    def voters(self, count: int = 5) -> dict[str, int]:
+        status = json.loads(self.shell(f"{STATUS} --voters {count} --json"))
         return {member["name"]: member["node_id"] for member in status["members"]}
 
     def term(self) -> int:
@@ -142,7 +142,7 @@ class Cluster:
         source = self.site.root / version
         # Another run of pytest can rename files in these folders during the copy.
         bytecode = shutil.ignore_patterns("__pycache__")
-        shutil.copytree(ROOT / "raftify", source / "raftify", ignore=bytecode)
+        shutil.copytree(ROOT / "raftify", source / "raftify", ignore=bytecode, dirs_exist_ok=True)
         for name in ("pyproject.toml", "README.md", "raftify/version.py"):
             text = (ROOT / name).read_text()
             (source / name).write_text(text.replace(f'"{raftify.__version__}"', f'"{version}"'))
@@ -169,6 +169,14 @@ class Cluster:
         self.shell("\n".join(re.findall(r"(?m)^(?:raftify-cli secret|touch) .*", _GUIDE)))
         (self.home / "settings.env").write_text(settings)
         self.follow("certificate", slice(1))
+
+    def give_the_operator_a_pip(self) -> None:
+        """Let `pip` change the raftify of the operator and the clients, but not of the test."""
+        packages, pip = self.home / "packages", self.site.root / "bin/pip"
+        options = f'--no-index --no-deps --upgrade --root-user-action ignore --target "{packages}"'
+        pip.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m pip "$@" {options}\n')
+        pip.chmod(0o755)
+        self.site.operator.environment["PYTHONPATH"] = f"{packages}:{ROOT}"
 
     def create(self) -> None:
         """Create the cluster on the installed machines."""
