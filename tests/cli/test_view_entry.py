@@ -81,7 +81,7 @@ def change_entry(change: ConfChangeV2) -> Entry:
             Entry(context=encode_command(RejectFailed(7, "KeyError"))),
             "internal",
             "entry 7 has no effect, because KeyError",
-            {"command": "reject_failed", "index": 7, "cause": "KeyError"},
+            {"command": "reject_failed", "failed_index": 7, "cause": "KeyError"},
         ),
         (
             Entry(
