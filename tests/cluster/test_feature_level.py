@@ -1,6 +1,6 @@
 """New kinds of entries are used only after an explicit step, when all members support them.
 
-Decision 22 has the rules. The tests pretend that this release has a second level.
+Decision 22 has the rules. The tests pretend that this release has a further level.
 """
 
 from __future__ import annotations
@@ -103,17 +103,17 @@ async def test_nodes_of_an_older_release_are_rejected_after_the_step(
     leader, other = await cluster.leader(), await follower(cluster)
     service = service_of(leader)
     current = service_of(other).handshake(leader.id)
-    old = replace(current, max_feature_level=1)
+    old = replace(current, max_feature_level=MAX_FEATURE_LEVEL)
     check = service.check_handshake
     check(old)
     with monkeypatch.context() as patch:
         patch.setattr(service, "check_handshake", lambda h: check(old if h == current else h))
-        with pytest.raises(ConfChangeRejected, match=rf"node {other.id}\) .* only level 1"):
+        with pytest.raises(ConfChangeRejected, match=rf"node {other.id}\) .* only level 2"):
             await leader.raft.admin.raise_feature_level()
     service.check_handshake(current)
     await leader.raft.admin.raise_feature_level()
     service.check_handshake(current)
-    with pytest.raises(PeerRejected, match=r"levels 1 to 1, .* 2 to 2: install raftify 9\.0"):
+    with pytest.raises(PeerRejected, match=r"levels 2 to 2, .* 3 to 3: install raftify 9\.0"):
         service.check_handshake(old)
 
 
@@ -136,7 +136,7 @@ async def test_nodes_stop_at_an_entry_of_a_newer_release(cluster: SimulatedClust
 
 
 @pytest.mark.parametrize(
-    ("lowest", "highest", "accepted"), [(1, 1, True), (1, 9, True), (0, 0, False), (2, 9, False)]
+    ("lowest", "highest", "accepted"), [(2, 2, True), (2, 9, True), (1, 1, False), (3, 9, False)]
 )
 def test_releases_with_a_common_level_can_communicate(
     lowest: int, highest: int, accepted: bool
@@ -151,7 +151,7 @@ def test_releases_with_a_common_level_can_communicate(
             pytest.fail(f"the releases have a common level, but {error}")
         return
     for check in (read_handshake, lambda fields: check_caller(fields, OWN)):
-        with pytest.raises(PeerRejected, match=f"levels {lowest} to {highest}, .* 1 to 1: install"):
+        with pytest.raises(PeerRejected, match=f"levels {lowest} to {highest}, .* 2 to 2: install"):
             check(given)
 
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 import time_machine
 
-from tests.compatibility.programs import WRITTEN
+from tests.compatibility.archives import WRITTEN
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 """Entries and queries are objects, and each caller gets a result of the declared type.
 
-mypy checks the calls of `assert_type`.
+tests/docs/pages/typed_calls.py checks their static types.
 """
 
 from __future__ import annotations

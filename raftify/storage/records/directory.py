@@ -62,6 +62,7 @@ from raftify.errors import (
     StorageError,
     StorageLocked,
 )
+from raftify.formats.unsupported import check_not_rocksdb
 from raftify.storage.backend import (
     DIRECTORY_MODE,
     LOG_NAMES,
@@ -200,6 +201,7 @@ def check_database(path: Path, name: str) -> None:
 
     This is no StorageError, because callers must not take the log for a missing or damaged one.
     """
+    check_not_rocksdb(path)
     if name != DATA_FILE and (path / DATA_FILE).exists():
         raise ConfigError(f"{path} has a log in LMDB: open it without `backend` or --backend")
     if name != STORE_NAME and (path / STORE_NAME).exists():

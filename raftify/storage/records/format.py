@@ -20,7 +20,7 @@ The reason is that py-lmdb releases the GIL in every call, and must wait to get 
 
 `meta` contains everything else. Each value is the crc32 of key and data (4 bytes), then the data:
 
-    format          format version (4 bytes): the feature level of the membership
+    format          format version (4 bytes): the feature level at the last change of the log
     identity        JSON array: cluster id, node id, store id
     state           8 bytes each: compacted index, compacted term, last index, term, vote, commit
                     index, number of blocks in `log`, number of the transaction;

@@ -137,6 +137,7 @@ class RecordStorage(StableStorage):
         #: Notified when a transaction or `close` has replaced `_view`.
         self._view_changed = threading.Condition()
         contents = directory.contents
+        self._format_version = contents.format_version
         self._identity = contents.identity
         self._store_ids = contents.store_ids
         #: The checksums in the record `state`. The next transaction continues from them.
@@ -581,8 +582,15 @@ class RecordStorage(StableStorage):
         mark = tail.mark()
         if mark != tail.stored_mark:
             meta[schema.TAIL_KEY] = schema.encode_tail_mark(mark)
+        # A store of an earlier format keeps its number until the log changes. So a node that was
+        # upgraded alone, and finds no member of its release, can return to the previous one.
+        version = self._format_version
+        if version != state.membership.feature_level and (change.entries or state != view.state):
+            version = state.membership.feature_level
         self._is_write_unfinished = True
         with env.writing() as txn:
+            if version != self._format_version:
+                records.put_version(env, txn, version)
             sizes, checksums = entry_blocks.change_log(
                 env, txn, tail.merged(change), self._checksums
             )
@@ -593,6 +601,7 @@ class RecordStorage(StableStorage):
             for key, data in meta.items():
                 checksums = records.put_record(env, txn, checksums, key, data)
             checksums = records.put_state(env, txn, view.state, state, checksums)
+        self._format_version = version
         self._has_garbage = has_garbage
         self._checksums = checksums
         # `sizes` begins with the entries of the tail file, which are in the cache already.

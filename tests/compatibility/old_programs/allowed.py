@@ -47,4 +47,11 @@ class Edit:
 #: The step for each line of `names.differences`. The failed test prints these lines.
 NAMES = {}
 
-EDITS = []
+EDITS = [
+    Edit(
+        "docs/installation.md",
+        old="raftify-cli 0.3.0",
+        new="raftify-cli 0.4.0",
+        step="Install 0.4 on all machines",
+    ),
+]

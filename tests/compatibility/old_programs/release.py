@@ -13,7 +13,7 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from tests.compatibility.programs import RELEASES, unpack
+from tests.compatibility.archives import RELEASES, unpack
 
 VERSION = "0.3.0"
 ARCHIVE = RELEASES / "programs" / f"programs-{VERSION}.tar.xz"
@@ -35,7 +35,7 @@ def documented_names():
 
 def write_checkout(folder, edits):
     """Write the files of the release and `runs/` to `folder`, with `edits`."""
-    unpack(ARCHIVE, folder)
+    unpack(f"programs/programs-{VERSION}", folder)
     shutil.copytree(RUNS, folder / "runs")
     for edit in edits:
         path = folder / edit.file

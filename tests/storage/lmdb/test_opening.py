@@ -19,7 +19,8 @@ from raftify.errors import (
     StorageError,
     StorageLocked,
 )
-from raftify.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
+from raftify.formats import OLDEST_FORMAT
+from raftify.peers import MAX_FEATURE_LEVEL
 from raftify.storage import LmdbStorage, LogReader, WriteBatch
 from raftify.storage.records import directory
 from raftify.storage.records import format as schema
@@ -154,7 +155,7 @@ def test_other_format_versions_are_rejected(tmp_path: Path) -> None:
     make_store(tmp_path).close()
     for number, reason in (
         (MAX_FEATURE_LEVEL + 1, "Install the newer version"),
-        (MIN_FEATURE_LEVEL - 1, "old raftify version"),
+        (OLDEST_FORMAT - 1, "old raftify version"),
     ):
         version = schema.encode_version(number)
         put_record(tmp_path, schema.FORMAT_KEY, schema.pack_record(schema.FORMAT_KEY, version))

@@ -1,0 +1,102 @@
+"""The rules that tell the two kinds of format 1 apart. tests/compatibility has real data."""
+
+import io
+from struct import Struct
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftify.formats.early import EarlyHeaders
+from raftify.sessions import (
+    STAMP,
+    Rejection,
+    SessionTable,
+    split_snapshot,
+    without_header,
+)
+from raftify.storage import LogReader
+from raftify.wire.session_header import REQUEST, SESSION_PREFIX, owner_of
+from tests.compatibility.archives import unpack
+from tests.compatibility.programs import Words
+
+#: The prefix; a flag; the stamp; the owner; the session id; the number; the lowest pending number.
+EARLY = Struct("<8s?QQI8sQQQ")
+NOW = 1_800_000_000_000_000
+SESSION = 0x1122334455667788
+owners = st.sampled_from([bytes(8), *(owner_of(name, is_administrator=False) for name in "abc")])
+#: From a clock that was never set up to the year 2255.
+times = st.integers(1, 9 * 10**15)
+deltas = st.integers(0, 10**12)
+
+
+def early(data=b"data", *, time=0, delta=0, owner=bytes(8), session=SESSION, flag=False):
+    checksum = 0xC0FFEE01 if time else 0
+    return EARLY.pack(SESSION_PREFIX, flag, time, delta, checksum, owner, session, 3, 2) + data
+
+
+def later(data=b"data", *, time=0, delta=0, owner=bytes(8), session=SESSION):
+    ending = REQUEST.pack(SESSION_PREFIX, session, 3, 2)[STAMP.size + len(owner) :]
+    return STAMP.pack(SESSION_PREFIX, time, delta) + owner + ending + data
+
+
+@given(times, deltas, owners, st.booleans(), st.binary(max_size=20))
+def test_a_batch_is_translated_with_any_clock_and_any_owner(time, delta, owner, flag, data):
+    headers = EarlyHeaders()
+    first = early(data, time=time, delta=delta, owner=owner, flag=flag)
+    second = early(data, owner=owner, flag=flag)
+    assert headers.translate(first, 0) == later(data, time=time, delta=delta, owner=owner)
+    assert headers.translate(second, time) == later(data, owner=owner)
+    assert without_header(first) == without_header(second) == data
+
+
+@given(times, st.integers(1, 10**12), owners, st.binary(max_size=20), st.booleans())
+def test_a_later_batch_stays_unchanged(time, delta, owner, data, follows_early):
+    headers = EarlyHeaders()
+    if follows_early:
+        headers.translate(early(time=NOW), 0)
+    for entry in (later(data, time=time, delta=delta, owner=owner), later(data, owner=owner)):
+        assert headers.translate(entry, NOW * follows_early) == entry
+        assert without_header(entry) == data
+
+
+def test_the_request_of_an_early_client_to_a_later_leader_stays_without_effect():
+    headers = EarlyHeaders()
+    headers.translate(later(time=NOW), 0)
+    assert headers.translate(early(), NOW) == early()
+
+
+def test_no_early_stamp_follows_a_later_one():
+    """One of 2**23 stamps of a caller with a name has zeros in the same places."""
+    entry = later(bytes(20), time=NOW, delta=256, owner=b"\x00" + b"\x01" * 7)
+    assert EarlyHeaders().translate(entry, 0) != entry
+    assert EarlyHeaders().translate(entry, NOW) == entry
+
+
+@pytest.mark.parametrize(
+    ("entry", "expected"),
+    [
+        (early(session=3), b"data"),  # escaped
+        (early(session=2), None),  # only the add-on could write this
+        (early(b"")[:-1], None),  # too short, although a later header would fit
+    ],
+)
+def test_entries_without_a_session(entry, expected):
+    table = SessionTable(Words())
+    table.omit(early(time=NOW, session=1))
+    assert table.begin(table.translate(entry)) == expected
+
+
+def test_a_snapshot_can_divide_the_early_log_at_each_entry(tmp_path):
+    unpack("early-format-1", tmp_path, "bytes/crashed")
+    with LogReader.open(tmp_path) as log:
+        entries = [entry for entry in log.entries() if entry.data.startswith(SESSION_PREFIX)]
+    assert len(entries) > 100
+    machine = Words()
+    table = SessionTable(machine)
+    for entry in entries:
+        machine.entry_index = entry.index
+        assert not isinstance(table.omit(entry.data, b"applied"), Rejection)
+        encoded, _ = split_snapshot(io.BytesIO(table.encode()))
+        table = SessionTable(machine)
+        table.restore(encoded)
