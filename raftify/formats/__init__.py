@@ -8,9 +8,9 @@
 Data is translated where it is read, and no file is rewritten. So an upgrade needs no time and no
 disk space, and a crash cannot interrupt it. One log can have entries of all formats.
 
-    early.py        translates the records of early format 1
-    lost_stamps.py  repairs a backup of format 1 that has rejected entries
-    unsupported.py  refuses the data that this release could misread
+    early.py          translates the records of early format 1
+    lost_sessions.py  repairs a backup of format 1 that has rejected entries
+    unsupported.py    refuses the data that this release could misread
 
 tests/compatibility/releases has data that each format's own commit has written.
 """

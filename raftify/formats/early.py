@@ -106,7 +106,9 @@ def _has_stamp(entry: bytes) -> bool:
 def _has_early_layout(entry: bytes) -> bool:
     """Return True if the header has zeros exactly where an early one has them.
 
-    The wall clock plays no part, because it can have any value.
+    The wall clock plays no part, because it can have any value. One of 2**23 later stamps of a
+    caller with a certificate has the same zeros. That matters only for the first stamp of a log,
+    and only if its entry has data, which a registration and a clock entry do not.
     """
     # The bytes 16 and 24 are the highest ones of the early time and delta.
     if len(entry) < _EARLY_HEADER_BYTES or entry[8] > 1 or entry[16] or entry[24]:

@@ -1,10 +1,13 @@
-"""The repair of a backup of format 1 gives the same sessions as the complete log."""
+"""The repair of a backup of format 1 gives the same effects as the complete log."""
+
+from collections import Counter
+from random import Random
 
 import pytest
 
 from raftify.core import Entry
-from raftify.formats.lost_stamps import LostStamps
-from raftify.sessions import OPEN_ENTRY, STAMP, Rejection, SessionTable
+from raftify.formats.lost_sessions import LostSessions
+from raftify.sessions import CLOCK_ENTRY, OPEN_ENTRY, STAMP, Rejection, SessionTable
 from raftify.wire.session_header import REQUEST, SESSION_PREFIX
 from tests.compatibility.programs import Words
 
@@ -22,7 +25,7 @@ class Log:
         self.time = 1_800_000_000 * SECOND
         self._machine = Words()
         self._table = SessionTable(self._machine)
-        self._number = 0
+        self.numbers = Counter()
 
     def append(self, data, after=None, *, noise=7):
         """`after` is the delta of the stamp. With None, the entry continues a batch."""
@@ -31,19 +34,32 @@ class Log:
             data = STAMP.pack(SESSION_PREFIX, self.time, after) + data[STAMP.size :]
         index = self._machine.entry_index = len(self.entries) + 1
         self.entries.append(Entry(term=self.term, index=index, data=data))
-        return self._table.omit(data, b"applied")
+        return self._table.omit(data, b"applied %d" % index)
 
     def open(self, after=1000):
         return int.from_bytes(self.append(OPEN_ENTRY, after))
 
-    def request(self, session, after=1000, *, fails=False):
-        self._number += 1
-        data = REQUEST.pack(SESSION_PREFIX, session, self._number, self._number) + b"data"
+    def request(self, session, after=1000, *, fails=False, number=None):
+        """Append the next request, as a client without concurrent calls does."""
+        number = self.numbers[session] if number is None else number
+        self.numbers[session] = number + 1
+        data = REQUEST.pack(SESSION_PREFIX, session, number, number) + b"the same data"
         result = self.append(data, after)
         if fails:
             self.rejected.add(len(self.entries))
-        elif result == b"applied":
+        elif result == b"applied %d" % len(self.entries):
             self.applied.append(len(self.entries))
+        return result
+
+    def idle(self, seconds):
+        for _ in range(seconds // 60):
+            self.append(CLOCK_ENTRY, 60 * SECOND)
+
+    def call_after_expiry(self, *sessions):
+        for session in sessions:
+            assert isinstance(self.request(session), Rejection)
+        for session in sessions:
+            self.request(self.open(), number=self.numbers[session] - 1)
 
     def elect(self, after):
         self.term += 1
@@ -55,14 +71,14 @@ class Log:
             index: Entry(term=self.entries[index - 1].term, index=index) for index in self.rejected
         }
         entries = [empty.get(entry.index, entry) for entry in self.entries]
-        stamps = LostStamps()
-        stamps.read(entries)
-        stamps.search(self.rejected if is_repaired else (), 0, 0, 2)
+        sessions = LostSessions()
+        sessions.read(entries)
+        if is_repaired:
+            sessions.first_rejected = min(self.rejected)
         table, applied = SessionTable(self._machine), []
-        for entry in map(stamps.repair, entries):
+        for entry in map(sessions.repair, entries):
             self._machine.entry_index = entry.index
-            result = table.omit(entry.data, b"applied")
-            if result == b"applied" and not isinstance(result, Rejection):
+            if table.omit(entry.data, result := b"applied %d" % entry.index) == result:
                 applied.append(entry.index)
         return applied
 
@@ -72,7 +88,7 @@ def a_failure(log, session):
 
 
 def failures_in_a_row(log, session):
-    for _ in range(5):
+    for _ in range(8):
         log.request(session, 10 * SECOND, fails=True)
 
 
@@ -96,18 +112,57 @@ def an_election_before_the_failure(log, session):
     log.request(session, 20_000, fails=True)
 
 
-def a_step_of_the_clock(log, session):
-    log.request(session, 20_000, fails=True)
-    log.time -= 3600 * SECOND
+def steps_of_the_clock(log, session):
+    for step in (50_000, -3600 * SECOND):
+        log.time += step
+        a_failure(log, session)
 
 
-def an_expired_session(log, session):
-    """Its request had no effect, and the client has repeated it in a new session."""
+def a_repetition_in_a_later_session(log, session):
+    a_failure(log, session)
+    later = log.open()
+    for number in (0, 0, 1, 0):
+        log.request(later, number=number)
+
+
+def equal_programs_whose_first_call_fails(log, session):
+    for _ in range(3):
+        log.request(other := log.open(), fails=True)
+        log.request(other)
+
+
+def a_session_expires_only_with_the_lost_time(log, session):
     other = log.open()
     for _ in range(12):
         log.request(other, 59 * SECOND, fails=True)
         log.request(other)
-    log.request(session)
+    log.call_after_expiry(session)
+
+
+def equal_programs_expire_together(log, session):
+    a_failure(log, session)
+    others = [log.open(), log.open()]
+    for other in others * 3:
+        log.request(other)
+    log.idle(720)
+    log.call_after_expiry(*others)
+
+
+def a_session_that_had_expired_before_the_backup(log, session):
+    a_failure(log, session)
+    log.numbers[12345] = 40
+    log.call_after_expiry(12345)
+
+
+def many_clients_and_most_calls_fail(log, session):
+    random, sessions = Random(0), [session]
+    a_failure(log, session)
+    for _ in range(2000):
+        after = random.choice([None, 1000, 200_000])
+        if random.random() < 0.2:
+            sessions = [*sessions[-30:], log.open(after)]
+        else:
+            log.request(random.choice(sessions), after, fails=random.random() < 0.7)
 
 
 @pytest.mark.parametrize(
@@ -119,8 +174,13 @@ def an_expired_session(log, session):
         a_registration_in_the_batch_of_the_failure,
         an_election_after_the_failure,
         an_election_before_the_failure,
-        a_step_of_the_clock,
-        an_expired_session,
+        steps_of_the_clock,
+        a_repetition_in_a_later_session,
+        equal_programs_whose_first_call_fails,
+        a_session_expires_only_with_the_lost_time,
+        equal_programs_expire_together,
+        a_session_that_had_expired_before_the_backup,
+        many_clients_and_most_calls_fail,
     ],
 )
 def test_the_replay_applies_the_same_entries(schedule):
