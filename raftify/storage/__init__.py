@@ -9,6 +9,7 @@ lmdb/               `LmdbStorage`, the default
 key_value/          `KeyValueStorage`, for a database of the program's choice
 snapshot_files.py   writes, checks, reads and deletes snapshots
 restart_files.py    the files that a node leaves for its next start
+live_note.py        numbers in shared memory, for the next start after a crash of the process
 recoverable.py      checks the data of a stopped node before a recovery
 history/            for tools: `LogReader`, the archive of compacted entries, and backup files
 """

@@ -113,7 +113,7 @@ _ADMIN: Final[Table] = {
     "block_machines": {"names": "names", "unblock": "flag", "timeout": "timeout"},
     "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
     "make_snapshot": _TIMED,
-    "reject_failed_entry": {"index": "index", "timeout": "timeout"},
+    "reject_failed_entry": {"index": "index", "force": "flag", "timeout": "timeout"},
 }
 NODE_ADMIN: Final[Table] = {
     **_ADMIN,

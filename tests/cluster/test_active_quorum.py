@@ -165,7 +165,7 @@ async def test_a_forced_removal_is_accepted(cluster: SimulatedCluster) -> None:
     left = await leader.raft.change_config(remove=[active.id], force=True)
     assert set(left.conf_state.voters) == {leader.id, inactive.id}
     inactive.start()
-    await cluster.wait_applied()
+    await inactive.applied(left.index)
     await inactive.raft.propose(b"x")
 
 

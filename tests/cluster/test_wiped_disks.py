@@ -90,6 +90,7 @@ async def test_a_member_keeps_acknowledged_writes_that_an_old_disk_has_lost(
         restored.storage.roll_back(1)
     member.crash()
     last_index = member.view.disk.last_index
+    await asyncio.sleep(10)  # the isolated node must not get the last packets of the member
     cluster.network.heal()
     restored.start()
     leader = await cluster.leader()

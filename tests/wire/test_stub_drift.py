@@ -124,6 +124,7 @@ def test_raw_message_differs_from_message_only_in_its_entries_and_the_fields_of_
     raw = raft_service_pb2.DESCRIPTOR.message_types_by_name["RawMessage"]
     typed = eraftpb_pb2.DESCRIPTOR.message_types_by_name["Message"]
     own = ("available_bytes", "hold_appends", "applied", "is_stopping")
+    own += ("approved", "closed_terms", "mixed_until")
     shared = [f for f in raw.fields if f.name not in own]
     assert {f.name: f.number for f in shared} == {
         f.name: f.number for f in typed.fields if f.name != "deprecated_priority"

@@ -45,6 +45,8 @@ class PeerActivity:
         self.probing_since: float | None = None
         #: `Message.applied` of each member's last response to this leader.
         self._applied: dict[int, int] = {}
+        #: `Message.mixed_until` of each member's last response to this leader.
+        self.mixed_until: dict[int, int] = {}
         #: The members whose last response to this leader had `Message.is_stopping`.
         self.stopping: set[int] = set()
         #: For the members that have ever answered a probe: no connection has failed since then.
@@ -87,6 +89,7 @@ class PeerActivity:
         self.stopping.discard(node_id)
         if node_id in self._state.membership.peers:
             self._applied[node_id] = response.applied
+            self.mixed_until[node_id] = response.mixed_until
             if response.is_stopping:
                 self.stopping.add(node_id)
 
@@ -99,6 +102,7 @@ class PeerActivity:
         self.leader_since = now
         self._unreachable = set()
         self._applied = {}
+        self.mixed_until = {}
         self.stopping = set()
 
     def last_contact_seconds(self, node_id: int, now: float) -> float | None:

@@ -66,6 +66,7 @@ from raftify.storage.backend import (
     restrict,
 )
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
+from raftify.storage.live_note import LiveNote, open_live_note
 from raftify.storage.log_state import (
     MAX_RECOVERED_TERM,
     LogChange,
@@ -306,6 +307,11 @@ class RecordStorage(StableStorage):
 
     def restart_files(self) -> RestartFiles:
         return RestartFiles(self._files.directory)
+
+    def live_note(self, cluster_uid: str) -> LiveNote | None:
+        # A copy of the directory has the same store id.
+        store_id = self._identity.store_id if self._identity else ""
+        return open_live_note(f"{store_id} {cluster_uid} {self._env.path.absolute()}")
 
     def create_snapshot_sink(self, file_id: str = "") -> SnapshotSink:
         self._current()

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftify.core.types import Entry
-from raftify.node.apply.applier import state_command
 from raftify.testing.invariants.base import Invariant
 from raftify.testing.simulation.observer import NodeView
-from raftify.wire.records import RejectFailed
 
 
 class StateMachineSafety(Invariant):
@@ -71,34 +69,15 @@ class DeterministicResults(Invariant):
     Raft paper, section 2: otherwise equal logs would lead to different states. This checks the
     user's `apply` method and the framework code that calls it. Typical causes of a violation are
     clocks, random numbers, and the iteration order of sets.
-
-    There is one exception. A node can stop after it has learned the commit of a failed entry, and
-    before it has stored the rejection. Its next process may have corrected code, and then applies
-    the entry. No caller gets these results, and the node undoes them when the rejection arrives.
     """
 
     cites = "Raft paper §2"
 
     def __init__(self) -> None:
         self._results: dict[int, bytes] = {}
-        #: The applied rejections by the index of their failed entry.
-        self._rejections: dict[int, Entry] = {}
-        #: For each node: the indexes from a failed entry up to a rejection that its start lacked.
-        self._provisional: dict[int, set[int]] = {}
-
-    def on_start(self, node: NodeView) -> None:
-        disk = node.disk
-        provisional = self._provisional[node.id] = set()
-        for index, rejection in self._rejections.items():
-            if index <= disk.hard_state.commit and disk.term(rejection.index) != rejection.term:
-                provisional.update(range(index, rejection.index))
 
     def on_apply(self, node: NodeView, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
         for entry, result in zip(entries, results, strict=False):
-            if isinstance(command := state_command(entry), RejectFailed):
-                self._rejections[command.index] = entry
-            if entry.index in self._provisional.get(node.id, ()):
-                continue
             first = self._results.setdefault(entry.index, result)
             if first != result:
                 self.fail(

@@ -25,6 +25,7 @@ from raftify.errors import RaftifyError, StorageLocked
 from raftify.peers import Membership
 from raftify.storage import LmdbStorage, StableStorage
 from raftify.storage.backend import UNLIMITED, StorageSpace
+from raftify.storage.live_note import NOTE_LENGTH, LiveNote
 from raftify.storage.log_state import LogState
 from raftify.storage.records import format as schema
 from raftify.storage.records import metadata as records
@@ -112,6 +113,8 @@ class SimulatedDisk:
         self._tables = Tables()
         self._folder = StoredFolder()
         self._archive = StoredFolder()
+        #: The live notes by the UID of their cluster. They are in the memory of the machine.
+        self._live_notes: dict[str, list[int]] = {}
         self._is_new = True
         self.durable = DurableLog(self._tables)
 
@@ -151,6 +154,7 @@ class SimulatedDisk:
             raise
         storage = _Storage(directory, config, logger or logging.getLogger("raftify.storage"))
         storage.archive = SimulatedFolder(self._path / ARCHIVE_DIRECTORY, self._archive, handle)
+        storage.live_notes = self._live_notes
         if self.size_bytes < UNLIMITED or config.lmdb_map_size < Config.lmdb_map_size:
             storage.measure = lambda: self._space(config.lmdb_map_size)
         return storage
@@ -193,6 +197,9 @@ class SimulatedDisk:
         """
         if self._handle is not None:
             self._release(self._handle)
+        # The crashed process can finish its callback, which must not change the notes.
+        kept = {} if power_lost else self._live_notes
+        self._live_notes = {uid: [*numbers] for uid, numbers in kept.items()}
         if power_lost:
             self._folder.lose_power(self._random)
             self._archive.lose_power(self._random)
@@ -384,10 +391,15 @@ class _Storage(LmdbStorage):
     """The real storage, with its archive on the simulated disk instead of the configured path."""
 
     archive: SimulatedFolder
+    live_notes: dict[str, list[int]]
     measure: Callable[[], StorageSpace] | None = None
 
     def space_check(self) -> Callable[[], StorageSpace] | None:
         return None if self.measure is None else self._with_tail(self.measure)
+
+    def live_note(self, cluster_uid: str) -> LiveNote:
+        numbers = self.live_notes.setdefault(cluster_uid, [0] * NOTE_LENGTH)
+        return LiveNote(numbers, lambda: self.live_notes.pop(cluster_uid))
 
     def archive_folder(self, path: Path) -> SimulatedFolder:
         return self.archive

@@ -42,7 +42,7 @@ def main() -> int:
             parser.error(f"no scope matches {pattern!r}; see tests/core/model/scopes.py")
     names = [name for name in SCOPES if any(fnmatch(name, each) for each in options.patterns)]
     # The small scopes come first, and leave their time to the large ones.
-    names.sort(key=lambda name: (SCOPES[name].transfers, len(SCOPES[name].ids)))
+    names.sort(key=lambda name: SCOPES[name].size)
     end = process_time() + 60 * options.minutes
     unfinished = []
     for position, name in enumerate(names):

@@ -19,7 +19,9 @@ from collections.abc import Iterable, Iterator
 from itertools import combinations
 from typing import NamedTuple
 
-from raftify.core import Message, MessageType, Role, SnapshotStatus
+from raftify.core import ConfState, Message, MessageType, Role, SnapshotStatus
+from raftify.core.status import describe_conf_state
+from tests.core.describe import describe_message
 from tests.core.model.disk import Disk, Row
 from tests.core.model.frozen import Frozen
 from tests.core.model.nodes import NodeTable, SavedNode
@@ -119,6 +121,24 @@ class Cluster:
             bits |= self._bits[message]
         return bits
 
+    def describe_state(self, state: State) -> Iterator[str]:
+        return map(_describe_node, state.nodes)
+
+    def describe_move(self, state: State, move: Move) -> Iterator[str]:
+        command, arguments = move.event
+        if command == "deliver":
+            yield from (f"deliver-msgs {move.node_id}", "----")
+            yield f"deliver {describe_message(arguments[0].value)}"
+        else:
+            yield " ".join([command.replace("_", "-"), str(move.node_id), *map(str, arguments)])
+            yield "----"
+        try:
+            node, sent = state.nodes[move.node_id - 1].after(move.event)
+        except Violation:
+            return
+        yield _describe_node(node)
+        yield from (f"  send {describe_message(message.value)}" for message in sent)
+
     def _running(self, state: State) -> list[SavedNode]:
         return [node for node in state.nodes if node.id not in self._scope.frozen]
 
@@ -192,3 +212,13 @@ class Cluster:
         if not node.pending_work and used.count("snapshots") < scope.snapshots:
             yield Move(node.id, Event("compact"), "snapshots")
             yield Move(node.id, Event("request_snapshot"), "snapshots")
+
+
+def _describe_node(node: SavedNode) -> str:
+    """Return for example `node 1 LEADER term=2 commit=2 log=[1/1 2/2] voters=(1 2)`."""
+    view = node.view
+    rows = enumerate(view.disk.log, start=view.disk.offset)
+    log = " ".join(f"{row.term}/{index}" for index, row in rows)
+    members = describe_conf_state(ConfState(*view.disk.members))
+    role = view.role.name
+    return f"node {view.id} {role} term={view.term} commit={view.commit} log=[{log}] {members}"

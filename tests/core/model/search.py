@@ -13,6 +13,11 @@ The files, in the order of reading:
     frozen.py     copies of its objects
     trace.py      shortens and prints the events that lead to a violation
 
+The scopes `approvals/*` use the same search for the runtime's decisions about failed entries:
+
+    approval_cluster.py   replaces `Cluster`, with an abstract Raft and other properties
+    approval_process.py   the real `Approvals`, and the events of one node
+
 Reductions:
 
 - The search skips a state that it has reached before with the same messages or more.
@@ -30,9 +35,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import combinations, count
 
+from tests.core.model.approval_cluster import ApprovalCluster
 from tests.core.model.cluster import Cluster, Move, State
 from tests.core.model.safety import Violation
-from tests.core.model.scopes import Scope
+from tests.core.model.scopes import ApprovalScope, Scope
 from tests.core.model.trace import Trace, shorten
 
 #: The last move, and the path before it. Paths share their beginning, which saves memory.
@@ -50,11 +56,13 @@ class Result:
     has_open_alarm: bool = False
 
 
-def check(scope: Scope, should_stop: Callable[[int], bool], *, merge: bool = True) -> Result:
+def check(
+    scope: Scope | ApprovalScope, should_stop: Callable[[int], bool], *, merge: bool = True
+) -> Result:
     """Search until no state is left, a property fails, or `should_stop(visited states)` is true."""
     gc.disable()  # nearly all objects live until the end, and the collector would double the time
     try:
-        cluster = Cluster(scope)
+        cluster = Cluster(scope) if isinstance(scope, Scope) else ApprovalCluster(scope)
         search = Search(cluster, merge=merge)
         moves = search.run(should_stop)
         has_alarm = moves is not None

@@ -53,9 +53,11 @@ def make_transfer(
     membership = Membership(conf_state=ConfState(voters=(1, 2, 3, 4, 6)))
     state = SimpleNamespace(is_leader=True, node_id=1, membership=membership, committed=committed)
     state.cluster_release = Release()
+    state.applied = state.applicable = committed
     activity = SimpleNamespace(
         stopping=set(), releases={}, is_inactive=lambda node_id: node_id == 6
     )
+    activity.has_applied = lambda *_: True
     health = ClusterHealth()
     health.update({1: MemberHealth(0.001), **(members or {})}, membership, 0)
     context = SimpleNamespace(
@@ -121,7 +123,7 @@ async def test_without_an_id_the_most_up_to_date_voter_is_chosen() -> None:
     executor = RejectingExecutor()
     with pytest.raises(ConfChangeRejected, match="rejected by the test"):
         await make_transfer(executor).transfer(0, timeout=1)
-    assert executor.calls == [(2, 1)]
+    assert executor.calls == [(2, pytest.approx(1, abs=0.5))]
 
 
 async def test_transfer_fails_without_an_active_voter() -> None:

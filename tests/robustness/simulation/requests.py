@@ -255,12 +255,12 @@ async def concurrent_proposals_by_client(context: RunContext, random: Random) ->
 async def inspection_by_client(context: RunContext, random: Random) -> None:
     """Call all methods of the client that only read."""
     node = context.pick_node(random)
-    committed = max(other.runtime.state.committed for other in context.running())
+    applied = max(other.runtime.state.applied for other in context.running())
     node_id = node.id
     async with _connect(context, node) as client:
         index = await client.read_index()
-        if index < committed:
-            context.fail(f"read_index returned {index}, but {committed} was committed before")
+        if index < applied:
+            context.fail(f"read_index returned {index}, but a node had applied {applied} before")
     async with _connect(context, node) as client:
         view = await client.get_cluster_view()
         if view.cluster_id != context.cluster.config.cluster_id:

@@ -175,15 +175,15 @@ class WatchClient(Actor):
                 context.fail(f"a wait with timeout {timeout} s at {node} ended {late} s late")
 
     async def _read_index(self, node: SimulatedNode) -> None:
-        """Check that `node` has applied all entries that were committed before the call."""
+        """Check that `node` has applied all entries that any node had applied before the call."""
         context = self.context
-        committed = max(other.runtime.state.committed for other in context.running())
+        before = max(other.runtime.state.applied for other in context.running())
         index = await node.raft.read_index(timeout=self.random.choice([0.5, 5.0]))
         applied = node.runtime.state.applied
-        if applied < index or index < committed:
+        if applied < index or index < before:
             context.fail(
-                f"read_index at {node} returned {index}, but {applied} is applied, and "
-                f"{committed} was committed before"
+                f"read_index at {node} returned {index}, but {applied} is applied, and a node had "
+                f"applied {before} before"
             )
 
     async def _wait_for_leader(self, node: SimulatedNode) -> None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from raftify.core.types import HardState
 from raftify.testing.invariants.base import Invariant
 from raftify.testing.invariants.state_machine import (
     DeterministicResults,
     MonotonicApplied,
     StateMachineSafety,
 )
-from raftify.wire.records import RejectFailed, encode_command
 from tests.support.core.views import FakeNode, at
 from tests.testing.invariant_scenarios.base import valid, violates
 
@@ -60,41 +58,6 @@ def same_result_on_all_nodes(invariant: Invariant) -> None:
 def different_results(invariant: Invariant) -> None:
     invariant.on_apply(FakeNode(1), [at(2, 2)], [b"a"])
     invariant.on_apply(FakeNode(2), [at(2, 2)], [b"b"])
-
-
-def _restart_after_a_rejection(invariant: Invariant, *, last_index: int, commit: int) -> FakeNode:
-    """Entry 4 rejects entry 2. Return another node, which starts with this log."""
-    rejection = at(4, 2, b"", context=encode_command(RejectFailed(2, "KeyError")))
-    entries = [at(2, 2), at(3, 2), rejection, at(5, 2)]
-    invariant.on_apply(FakeNode(1), entries, [b"failed", b"1", b"", b"2"])
-    node = FakeNode(2).append(*entries[: last_index - 1])
-    node.disk.hard_state = HardState(2, 0, commit)
-    invariant.on_start(node)
-    return node
-
-
-@valid(DeterministicResults)
-def node_has_missed_a_rejection(invariant: Invariant) -> None:
-    node = _restart_after_a_rejection(invariant, last_index=3, commit=3)
-    invariant.on_apply(node, [at(2, 2), at(3, 2)], [b"1", b"2"])
-
-
-@violates(DeterministicResults, "entry 5 returned")
-def node_keeps_a_rejected_entry(invariant: Invariant) -> None:
-    node = _restart_after_a_rejection(invariant, last_index=3, commit=3)
-    invariant.on_apply(node, [at(5, 2)], [b"3"])
-
-
-@violates(DeterministicResults, "entry 2 returned")
-def node_ignores_a_stored_rejection(invariant: Invariant) -> None:
-    node = _restart_after_a_rejection(invariant, last_index=4, commit=3)
-    invariant.on_apply(node, [at(2, 2)], [b"1"])
-
-
-@violates(DeterministicResults, "entry 2 returned")
-def node_learns_a_commit_without_its_rejection(invariant: Invariant) -> None:
-    node = _restart_after_a_rejection(invariant, last_index=3, commit=1)
-    invariant.on_apply(node, [at(2, 2)], [b"1"])
 
 
 @valid(MonotonicApplied)

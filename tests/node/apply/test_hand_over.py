@@ -1,0 +1,177 @@
+"""Good calls wait for no undo, and slow or failing entries rarely move the leadership."""
+
+import asyncio
+from contextlib import suppress
+from itertools import pairwise
+
+import pytest
+
+from raftify import AbstractStateMachine, ApplyFailed
+from tests.support.simulation import follower, simulated
+
+
+class Sleeper(AbstractStateMachine):
+    """An entry or a query is a number of seconds for which it runs. "bad" fails."""
+
+    restore_seconds = 0
+    migrate_seconds = 0
+    is_migrate_broken = False
+
+    def __init__(self):
+        self.count = 0
+
+    async def apply(self, data):
+        self.count += 1
+        await asyncio.sleep(float(data))
+        return b"%d" % self.count
+
+    async def query(self, data):
+        await asyncio.sleep(float(data))
+        return b"%d" % self.count
+
+    async def snapshot(self):
+        await asyncio.sleep(self.restore_seconds / 2 if self.count else 0)
+        return b"%d" % self.count
+
+    async def restore(self, data):
+        await asyncio.sleep(self.restore_seconds)
+        self.count = int(data)
+
+    async def migrate(self):
+        await asyncio.sleep(self.migrate_seconds)
+        if self.is_migrate_broken:
+            raise KeyError
+
+
+class Large(Sleeper):
+    restore_seconds = 4
+
+
+async def seconds_of(cluster, call):
+    start = cluster.now
+    await call
+    return cluster.now - start
+
+
+def term_of(cluster):
+    return max(node.runtime.state.term for node in cluster.running())
+
+
+@pytest.mark.parametrize("caller", ["client", "follower"])
+@simulated(machine=Large)
+async def test_a_good_call_does_not_wait_for_a_long_undo(cluster, caller):
+    await (await cluster.leader()).raft.propose(b"0")
+    for node in cluster.running():
+        await node.raft.admin.make_snapshot(timeout=60)
+    await asyncio.sleep(2)
+    leader = await cluster.leader()
+    target = cluster.client() if caller == "client" else (await follower(cluster)).raft
+    session, bad_session = target.session(), cluster.client().session()
+    await asyncio.gather(session.propose(b"0"), bad_session.propose(b"0"))
+    bad = asyncio.create_task(bad_session.propose(b"bad", timeout=60))
+    waits = []
+    while not bad.done():
+        waits.append(await seconds_of(cluster, session.propose(b"0", timeout=60)))
+        await asyncio.sleep(0.03)
+    with pytest.raises(ApplyFailed):
+        await bad
+    assert len(waits) > 100
+    assert max(waits) < 0.2
+    assert not leader.leads
+
+
+@simulated(1, machine=Sleeper)
+async def test_the_time_in_apply_limits_the_replay_of_an_undo(cluster):
+    (node,) = cluster.running()
+    for _ in range(7):
+        await node.raft.propose_many([b"0.02"] * 100, timeout=60)
+    bad = asyncio.gather(node.raft.propose(b"bad"), return_exceptions=True)
+    assert await seconds_of(cluster, bad) < 1.2
+
+
+@pytest.mark.slow
+@simulated(machine=Sleeper)
+async def test_steady_bad_calls_move_the_leadership_ever_more_rarely(cluster):
+    session, moves = cluster.client().session(), [cluster.now]
+    term = term_of(cluster)
+    while cluster.now < 250:
+        with suppress(ApplyFailed):
+            await session.propose(b"bad", timeout=60)
+        await asyncio.sleep(2)
+        if term_of(cluster) > term:
+            term = term_of(cluster)
+            moves.append(cluster.now)
+    intervals = [later - earlier for earlier, later in pairwise(moves)]
+    assert intervals[0] < 15
+    assert intervals[-1] > 35
+    assert len(intervals) < 10
+
+
+@simulated(machine=Sleeper, snapshot_entries=0, snapshot_bytes=0)
+async def test_a_slow_entry_moves_no_leadership(cluster):
+    leader, term = await cluster.leader(), term_of(cluster)
+    assert await leader.raft.propose(b"8", timeout=60) == b"1"
+    await cluster.converge()
+    assert term_of(cluster) == term
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seconds", "is_broken", "elections"), [(30, False, 2), (240, True, 5)])
+@simulated(machine=Sleeper)
+async def test_each_further_leader_gets_twice_the_time_for_a_migration(
+    cluster, seconds, is_broken, elections
+):
+    class Next(Sleeper):
+        machine_version = 2
+        migrate_seconds = seconds
+        is_migrate_broken = is_broken
+
+    cluster.make_machine = Next
+    for node in cluster.running():
+        await node.stop()
+        node.start()
+        await cluster.until(lambda node=node: node.runtime.state.leader_id)
+    term = term_of(cluster)
+    session = cluster.client().session()
+    assert await session.propose(b"0", timeout=20 * seconds) == b"1"
+    assert (await cluster.leader()).machine.cluster_version == (1 if is_broken else 2)
+    assert term_of(cluster) - term <= elections + 3 * is_broken  # each leader tries it once
+
+
+@pytest.mark.parametrize("reason", ["stop", "transfer", "snapshot"])
+@simulated(machine=Large, snapshot_entries=0, snapshot_bytes=0)
+async def test_a_planned_hand_over_waits_until_a_follower_has_a_slow_entry(cluster, reason):
+    leader = await cluster.leader()
+    await leader.raft.propose(b"0")
+    await leader.raft.admin.make_snapshot(timeout=60)
+    await leader.raft.admin.transfer_leader(leader.id)
+    session = cluster.client().session()
+    await session.propose(b"4", timeout=60)
+    step = {
+        "stop": leader.stop,
+        "transfer": lambda: leader.raft.admin.transfer_leader(timeout=30),
+        "snapshot": lambda: leader.raft.admin.make_snapshot(timeout=60),
+    }
+    leaving = asyncio.create_task(step[reason]())
+    waits = []
+    while not leaving.done():
+        waits.append(await seconds_of(cluster, session.propose(b"0", timeout=60)))
+        await asyncio.sleep(0.05)
+    await leaving
+    assert not leader.leads
+    assert max(waits) < 1
+
+
+@simulated(machine=Sleeper)
+async def test_a_read_on_a_follower_does_not_wait_for_a_slow_query_of_the_leader(cluster):
+    leader, other = await cluster.leader(), await follower(cluster)
+    assert await leader.raft.propose(b"0") == b"1"
+    slow = asyncio.create_task(leader.raft.query(b"0.8"))
+    await asyncio.sleep(0.05)
+    waiting = asyncio.create_task(leader.raft.propose(b"0"))
+    await asyncio.sleep(0.05)
+    start = cluster.now
+    assert await other.raft.query(b"0") == b"1"
+    assert cluster.now - start < 0.05
+    await asyncio.gather(slow, waiting)
+    assert await other.raft.query(b"0") == b"2"
