@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import sys
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from tests.support.machines import Tally
 from tests.support.programs import end
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(60)]
+linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has live notes")
 
 
 class Fragile(Tally):
@@ -44,52 +47,116 @@ async def status_with(cli: CliProcess, address: str, pattern: str) -> re.Match[s
         await asyncio.sleep(0.1)
 
 
-async def test_a_site_survives_a_bug_in_apply(tmp_path: Path, cli: CliProcess) -> None:
-    servers = Servers(tmp_path, f"{__name__}:Fragile", FLAGS=str(tmp_path))
-    async with servers, create_client(servers.addresses, timeout=30) as client:
-        await servers.start()
-        session = client.session()
-        await session.propose(b"a")
-        leader = servers.addresses[0]
-        assert (await cli.run("transfer", leader, leader, "--timeout=30"))[0] == 0
-        follower = next(address for address in servers.addresses if address != leader)
+def live_note_of(pid: int) -> Path:
+    [note] = re.findall(r"/dev/shm/raftify-\w+", Path(f"/proc/{pid}/maps").read_text())
+    return Path(note)
 
-        # One member crashes during its undo.
-        (tmp_path / f"restore-{servers.nodes[follower].pid}").touch()
+
+async def kill_during_a_bad_call(servers: Servers, cli: CliProcess, flags: Path) -> list[Path]:
+    """Let the leader crash in `apply`, and kill the others. Return the live notes of all."""
+    leader = servers.addresses[0]
+    assert (await cli.run("transfer", leader, leader, "--timeout=30"))[0] == 0
+    notes = [live_note_of(node.pid) for node in servers.nodes.values()]
+    (flags / f"apply-{servers.nodes[leader].pid}").touch()
+    async with create_client(leader, timeout=30) as client:
+        with pytest.raises(OutcomeUnknown):
+            await client.propose(b"poison")
+    for node in servers.nodes.values():
+        await end(node)
+    return notes
+
+
+async def reject_as_status_says(servers: Servers, cli: CliProcess, address: str) -> None:
+    index = (await status_with(cli, address, r"raftify-cli reject ADDR (\d+)"))[1]
+    for answer, code in [(b"no\n", 1), (b"yes\n", 0)]:
+        command = await servers.cli("reject", address, index)
+        await command.communicate(answer)
+        assert command.returncode == code
+
+
+async def words_at(address: str | list[str]) -> bytes:
+    async with create_client(address, timeout=30) as client:
+        return await client.session().propose(b"list")
+
+
+@pytest.fixture
+async def servers(tmp_path: Path) -> AsyncIterator[Servers]:
+    """Three members that have the word `a`."""
+    async with Servers(tmp_path, f"{__name__}:Fragile", FLAGS=str(tmp_path)) as servers:
+        await servers.start()
+        async with create_client(servers.addresses, timeout=30) as client:
+            await client.session().propose(b"a")
+        yield servers
+
+
+async def test_a_site_survives_a_bug_in_apply(
+    servers: Servers, tmp_path: Path, cli: CliProcess
+) -> None:
+    first, second, _ = servers.addresses
+    async with create_client(servers.addresses, timeout=30) as client:
+        session = client.session()
+        assert (await cli.run("transfer", first, first, "--timeout=30"))[0] == 0
         with pytest.raises(ApplyFailed, match=r"ValueError at machines\.py"):
             await session.propose(b"poison")
-        assert await servers.nodes[follower].wait() == 9
-        await status_with(cli, leader, "Failed entries since the start: 1")
+        await status_with(cli, second, "Failed entries since the start: 1")
+
+        # The leader crashes during its undo.
+        assert (await cli.run("transfer", second, second, "--timeout=30"))[0] == 0
+        (tmp_path / f"restore-{servers.nodes[second].pid}").touch()
+        with pytest.raises(ApplyFailed):
+            await session.propose(b"poison")
+        assert await servers.nodes[second].wait() == 9
 
         # That member is down.
         with pytest.raises(ApplyFailed):
             await session.propose(b"poison")
         await session.propose(b"b")
-        await servers.spawn(follower)
-        assert (await cli.run("transfer", leader, follower, "--timeout=30"))[0] == 0
+        await servers.spawn(second)
+        r = await cli.run("transfer", first, second, "--timeout=30")
+        assert r[0] == 0, r
         assert await session.propose(b"list") == b"a b"
 
-        # All members crash before they have decided.
-        (tmp_path / f"apply-{servers.nodes[follower].pid}").touch()
-        with pytest.raises(OutcomeUnknown):
-            await client.propose(b"poison")
-        for address, node in servers.nodes.items():
-            await end(node)
-            await servers.spawn(address)
-        index = (await status_with(cli, leader, r"raftify-cli reject ADDR (\d+)"))[1]
-        assert (await cli.run("backup", "--stale", leader, tmp_path / "stale"))[0] == 0
-        for answer, code in [(b"no\n", 1), (b"yes\n", 0)]:
-            command = await servers.cli("reject", leader, index)
-            await command.communicate(answer)
-            assert command.returncode == code
-        assert await session.propose(b"list") == b"a b"
 
-        assert (await cli.run("backup", leader, tmp_path / "backup"))[0] == 0
+@linux_only
+async def test_killed_members_reject_the_entry_without_an_operator(
+    servers: Servers, tmp_path: Path, cli: CliProcess
+) -> None:
+    await kill_during_a_bad_call(servers, cli, tmp_path)
+    await servers.start()
+    assert await words_at(servers.addresses) == b"a"
+
+
+@linux_only
+async def test_a_power_failure_needs_the_operator_but_a_backup_of_the_pause_does_not(
+    servers: Servers, tmp_path: Path, cli: CliProcess
+) -> None:
+    for note in await kill_during_a_bad_call(servers, cli, tmp_path):
+        note.unlink()
+    for address in servers.addresses:
+        await servers.spawn(address)
+    first = servers.addresses[0]
+    await status_with(cli, first, "raftify-cli reject ADDR")
+    assert (await cli.run("backup", "--stale", first, tmp_path / "paused"))[0] == 0
+    await reject_as_status_says(servers, cli, first)
+    assert await words_at(servers.addresses) == b"a"
+    assert (await cli.run("backup", first, tmp_path / "rejected"))[0] == 0
+
+    for backup in ("paused", "rejected"):
         for node in servers.nodes.values():
             await end(node)
-        data = tmp_path / "restored"
-        options = f"--address={leader}", f"--data-dir={data}"
-        assert (await cli.run("restore", tmp_path / "backup", *options))[0] == 0
-        await servers.spawn(leader, *options)
-        async with create_client(leader, timeout=30) as restored:
-            assert await restored.propose(b"list") == b"a b"
+        options = f"--address={first}", f"--data-dir={tmp_path / f'from-{backup}'}"
+        assert (await cli.run("restore", tmp_path / backup, *options))[0] == 0
+        await servers.spawn(first, *options)
+        assert await words_at(first) == b"a"
+
+
+@linux_only
+async def test_the_operator_rejects_an_entry_that_a_recovery_has_kept(
+    servers: Servers, tmp_path: Path, cli: CliProcess
+) -> None:
+    await kill_during_a_bad_call(servers, cli, tmp_path)
+    survivor = servers.addresses[0]
+    assert (await cli.run("recover", tmp_path / survivor, "--yes"))[0] == 0
+    await servers.spawn(survivor)
+    await reject_as_status_says(servers, cli, survivor)
+    assert await words_at(survivor) == b"a"
