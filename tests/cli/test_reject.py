@@ -14,7 +14,7 @@ import pytest
 from raftify import ApplyFailed, OutcomeUnknown, create_client
 from tests.support.cli_process import CliProcess, Servers
 from tests.support.machines import Tally
-from tests.support.programs import end
+from tests.support.programs import end, read_until
 
 pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(60)]
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has live notes")
@@ -112,8 +112,8 @@ async def test_a_site_survives_a_bug_in_apply(
             await session.propose(b"poison")
         await session.propose(b"b")
         await servers.spawn(second)
-        r = await cli.run("transfer", first, second, "--timeout=30")
-        assert r[0] == 0, r
+        await read_until(servers.nodes[second], " serves ")
+        assert (await cli.run("transfer", first, second, "--timeout=30"))[0] == 0
         assert await session.propose(b"list") == b"a b"
 
 

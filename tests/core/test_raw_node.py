@@ -184,6 +184,15 @@ def test_both_types_of_membership_changes_are_accepted() -> None:
 # -- group commit ----------------------------------------------------------------------------
 
 
+def test_the_driver_broadcasts_a_commit_index_that_the_core_has_skipped() -> None:
+    raw = new_raw_node(initial_storage(VOTERS), skip_bcast_commit=True)
+    make_leader(raw)
+    acknowledge_append(raw, 2, 2)
+    assert (raw.committed, raw.raft.msgs) == (2, [])
+    raw.broadcast_commit()
+    assert [(each.to, each.commit) for each in raw.raft.msgs] == [(2, 2)]
+
+
 def test_group_commit_waits_for_two_groups() -> None:
     raw = new_raw_node(initial_storage(VOTERS))
     raw.assign_commit_groups({1: 1})
