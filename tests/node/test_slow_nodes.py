@@ -107,31 +107,27 @@ async def test_a_snapshot_is_created_while_another_one_is_received(
     cluster: SimulatedCluster,
 ) -> None:
     """Before the state machine can create the snapshot, a received one replaces the log."""
-    Slow.seconds = {"apply": 30.0}
-    try:
-        leader = await cluster.leader()
-        late = next(node for node in cluster.running() if node is not leader)
-        for i in range(10):
-            await leader.raft.propose(f"k{i}".encode())
-        await cluster.wait_applied()
-        asyncio.get_running_loop().call_later(40, Slow.seconds.clear)
-        slow = asyncio.create_task(leader.raft.propose(b"slow", timeout=100))
-        await cluster.until(
-            lambda: late.runtime.state.conf_applied_index > late.runtime.state.applied, 10
-        )
-        # This call waits for the busy state machine. In the meantime, the log is replaced.
-        creating = asyncio.create_task(late.raft.admin.make_snapshot(timeout=100))
-        await asyncio.sleep(0.1)
-        cluster.network.isolate(late.name)
-        await slow
-        for i in range(10):
-            await leader.raft.propose(f"m{i}".encode(), timeout=100)
-        await leader.raft.admin.make_snapshot(timeout=100)
-        cluster.network.heal()
-        await asyncio.gather(creating, return_exceptions=True)
-        await cluster.wait_applied()
-    finally:
-        Slow.seconds = {}
+    leader = await cluster.leader()
+    late = next(node for node in cluster.running() if node is not leader)
+    for i in range(10):
+        await leader.raft.propose(f"k{i}".encode())
+    await cluster.wait_applied()
+    late.machine.seconds = {"apply": 30.0}
+    await leader.raft.propose(b"slow")
+    await asyncio.sleep(1)
+    # This call waits for the busy state machine. In the meantime, the log is replaced.
+    creating = asyncio.create_task(late.raft.admin.make_snapshot(timeout=100))
+    await asyncio.sleep(0.1)
+    cluster.network.isolate(late.name)
+    for i in range(10):
+        await leader.raft.propose(f"m{i}".encode())
+    await leader.raft.admin.make_snapshot()
+    cluster.network.heal()
+    await asyncio.sleep(5)
+    assert not creating.done()
+    assert late.runtime.storage.first_index() > late.runtime.state.applied + 1
+    await asyncio.gather(creating, return_exceptions=True)
+    await cluster.wait_applied()
     assert late.running
     assert tally(late).order == tally(leader).order
 

@@ -5,14 +5,19 @@ The commit index is not involved, because a membership change must not wait for 
 Example: entries up to 9 are committed, and the leader has applied 7. Its appends and heartbeats
 have `commit=9` and `approved=7`. The followers change their membership up to entry 9, and apply up
 to entry 7. Each of their responses has the `Report` of its sender.
+
+A former leader reports its term only when its last batch has ended. If it left before, a failed
+entry of that term would pause the cluster. So a planned stop and a removal wait for that report.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
-from raftify.core.types import Message, MessageType, Role
+from raftify.core.types import INVALID_ID, Message, MessageType, Role
+from raftify.errors import RaftifyError
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.approval_notes import ApprovalNotes
 from raftify.node.apply.approvals import Report
@@ -21,6 +26,7 @@ from raftify.node.shared.context import NodeContext
 
 _APPEND: Final = MessageType.APPEND
 _HEARTBEAT: Final = MessageType.HEARTBEAT
+_VOTE: Final = MessageType.REQUEST_VOTE_RESPONSE
 _RESPONSES: Final = frozenset({MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE})
 
 
@@ -30,6 +36,7 @@ class ApprovalExchange:
     def __init__(
         self, context: NodeContext, applier: Applier, notes: ApprovalNotes, mixed: MixedReleases
     ) -> None:
+        self._context = context
         self._state = context.state
         self._raw = context.raw
         self._applier = applier
@@ -40,10 +47,14 @@ class ApprovalExchange:
 
     def on_message(self, message: Message) -> None:
         """Record what a message says about approvals. It is true also if its term is old."""
-        if message.msg_type not in _RESPONSES:
+        if message.msg_type in _RESPONSES:
+            if message.closed_terms or message.approved > self._approvals.approved:
+                self._approvals.on_report(Report(message.approved, message.closed_terms))
+                self._state.notify()
+        elif message.msg_type is _VOTE:
+            self.advance()  # it can begin a term as the leader, which the next message ends
+        else:
             self._approvals.on_approval(message.approved)
-        elif message.closed_terms or message.approved > self._approvals.approved:
-            self._approvals.on_report(Report(message.approved, message.closed_terms))
 
     def add_approvals(self, messages: Iterable[Message]) -> None:
         """Write the approval into the appends and heartbeats among `messages`."""
@@ -79,3 +90,39 @@ class ApprovalExchange:
         committed = raw.committed
         state.applicable = committed if has_role else min(committed, approvals.approved)
         self._applier.apply_up_to(approvals.limit)
+
+    async def wait_for_reports(self, timeout: float) -> None:
+        """Wait until this leader could reject each inherited entry. Ignore a failure."""
+        approvals, term_at = self._approvals, self._context.storage.term
+
+        def has_reports() -> bool:
+            return approvals.is_deciding and not approvals.open_terms(
+                approvals.approved + 1, term_at
+            )
+
+        with suppress(RaftifyError):
+            await self._state.wait_until(
+                lambda: has_reports() or not self._state.is_leader,
+                timeout=timeout,
+                what="the report of the former leader",
+            )
+
+    async def wait_until_reported(self) -> None:
+        """Wait until the leader needs no report of this node. Ignore a failure."""
+        approvals, state, config = self._approvals, self._state, self._context.config
+
+        def is_needed() -> bool:
+            is_following = state.leader_id not in (INVALID_ID, state.node_id)
+            is_decided = self._raw.match_term(approvals.approved, self._raw.term)
+            return is_following and bool(approvals.report().closed_terms) and not is_decided
+
+        with suppress(RaftifyError):
+            await state.wait_until(
+                lambda: not is_needed() or self._applier.busy_until <= approvals.approved,
+                timeout=config.shutdown_timeout,
+                what="the last batch",
+            )
+            # No message confirms a report, but this time is sufficient for several heartbeats.
+            await state.wait_until(
+                lambda: not is_needed(), timeout=config.election_timeout, what="an approval"
+            )

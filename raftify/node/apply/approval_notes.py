@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterable
 from typing import Final
 
 from raftify.errors import StorageError
@@ -36,8 +37,9 @@ _NOTE_SECONDS: Final = 1.0
 _NOTE_FACTOR: Final = 20
 #: The name of a file has room for this number of terms.
 _MAX_DURABLE_TERMS: Final = 8
-#: The numbers of the live note: the end of the replay, `Report.approved`, and then the terms.
-_REPLAY, _APPROVED, _FIRST_TERM = range(3)
+#: The numbers of the live note: the end of the replay, the term of the last applied entry,
+#: `Report.approved`, and then the closed terms.
+_REPLAY, _APPLIED_TERM, _APPROVED, _FIRST_TERM = range(4)
 
 
 def write_note(files: RestartFiles, cluster_uid: str, replay_until: int, report: Report) -> None:
@@ -78,19 +80,18 @@ class ApprovalNotes:
                 self._noted = index
                 approved, *terms = map(int, parts)
                 self._approvals.on_report(Report(approved, tuple(terms)))
-        elif self._files:
-            # A backup has only approved entries. With format 1, each member has applied all
-            # committed ones.
-            self._noted = storage.initial_state().hard_state.commit
-            await self._write(self._noted, Report())
         if (live := self._open_live()) is None:
             return self._noted
         numbers = live.numbers
-        if numbers[_REPLAY] > storage.last_index():  # the disk has returned to an earlier state
+        last = storage.last_index()
+        if numbers[_REPLAY] > last or numbers[_APPLIED_TERM] > storage.term(last):
+            # The disk has returned to an earlier state, so its log can have other entries.
             for position in reversed(range(len(numbers))):
                 numbers[position] = 0
         closed_terms = tuple(filter(None, numbers[_FIRST_TERM:]))
         self._approvals.on_report(Report(numbers[_APPROVED], closed_terms))
+        # A durable note that is written during a batch has no terms.
+        self._note_terms(self._approvals.report().closed_terms)
         return max(numbers[_REPLAY], self._noted)
 
     # -- the live note ----------------------------------------------------------------------
@@ -98,15 +99,21 @@ class ApprovalNotes:
     def on_applied(self) -> None:
         """Record the last batch. No caller may get one of its results before this call."""
         if live := self._live or self._open_live():
-            live.numbers[_APPROVED] = self._approvals.approved
+            numbers, approvals = live.numbers, self._approvals
+            numbers[_APPROVED] = approvals.approved
+            numbers[_APPLIED_TERM] = max(approvals.applied_term, numbers[_APPLIED_TERM])
             index = self._condition.last_whole(self._state.applied)
-            live.numbers[_REPLAY] = max(index, live.numbers[_REPLAY])
+            numbers[_REPLAY] = max(index, numbers[_REPLAY])
 
     def on_term(self) -> None:
         """Record that this node has begun or ceased to lead. The end of the process closes it."""
-        self.on_applied()
-        if (live := self._live) and (term := self._approvals.led_term):
-            live.numbers[_FIRST_TERM + term % (len(live.numbers) - _FIRST_TERM)] = term
+        self._note_terms(filter(None, [self._approvals.led_term]))
+
+    def _note_terms(self, terms: Iterable[int]) -> None:
+        self.on_applied()  # a term is closed only at that index
+        if live := self._live:
+            for term in terms:
+                live.numbers[_FIRST_TERM + term % (len(live.numbers) - _FIRST_TERM)] = term
 
     def _open_live(self) -> LiveNote | None:
         if self._live_uid != self._state.cluster_uid:
@@ -135,7 +142,9 @@ class ApprovalNotes:
         """
         self._approvals.on_progress(0, self._state.conf_applied_index, is_leader=False)
         index = max(self._condition.last_whole(self._state.applied), self._noted)
-        if await self._write(index, self._approvals.report()) and self._live is not None:
+        report = self._approvals.report()
+        is_whole = len(report.closed_terms) <= _MAX_DURABLE_TERMS
+        if await self._write(index, report) and is_whole and self._live is not None:
             self._live.delete()
 
     async def _write(self, index: int, report: Report) -> bool:
