@@ -119,6 +119,7 @@ async def test_a_snapshot_is_created_while_another_one_is_received(
     creating = asyncio.create_task(late.raft.admin.make_snapshot(timeout=100))
     await asyncio.sleep(0.1)
     cluster.network.isolate(late.name)
+    await asyncio.sleep(15)  # the leader keeps its log for a member that has just been active
     for i in range(10):
         await leader.raft.propose(f"m{i}".encode())
     await leader.raft.admin.make_snapshot()
