@@ -72,12 +72,14 @@ class HandOver:
         def has_next_leader_begun() -> bool:
             return raw.match_term(state.conf_applied_index, raw.term)
 
-        short = _LONG_UNDO * self._unit
+        is_long = seconds > _LONG_UNDO * self._unit
         with suppress(RaftifyError):
             await state.wait_until(is_decided, timeout=self._unit, what="the decision")
-            if state.is_leader and seconds > short and self._transfer.able_voters():
+            if state.is_leader and is_long and self._transfer.able_voters():
                 await state.wait_until(
-                    lambda: bool(self._successors(index)), timeout=short, what="a successor"
+                    lambda: bool(self._successors(index)),
+                    timeout=min(seconds, self._unit),
+                    what="a successor",
                 )
                 await self._transfer.transfer_to_best(among=self._successors(index))
                 await state.wait_until(
