@@ -156,6 +156,7 @@ def test_a_link_can_be_cut_in_one_direction() -> None:
         await cluster.start(3)
         leader = await cluster.leader()
         other = next(node for node in cluster.nodes.values() if node is not leader)
+        await asyncio.sleep(1)  # an attempt to connect would need both directions
         began = len(trace_of(cluster))
         cluster.network.cut(leader.name, other.name)
         await asyncio.sleep(0.35)

@@ -448,7 +448,8 @@ class CoreRun:
         """Call one of the methods that change or confirm the leader."""
         raw = node.raw
         if raw.why_cannot_campaign() is None or raw.raft.role is Role.LEADER:
-            node.call(self.random.choice((raw.campaign, raw.step_down, raw.ping)))
+            calls = raw.campaign, raw.step_down, raw.ping, raw.broadcast_commit
+            node.call(self.random.choice(calls))
 
     def _transfer_leader(self, node: CoreNode) -> None:
         voters = sorted(node.raft.tracker.conf.voters.ids())
