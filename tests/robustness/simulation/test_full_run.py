@@ -42,7 +42,8 @@ def test_short_run_passes(seed: int) -> None:
 
 def test_short_runs_repeat_a_request_after_its_session_has_expired() -> None:
     """A caller gets SessionExpired only for a repetition. A first attempt opens a new session."""
-    assert any(short_run(seed).operations["SessionExpired"] for seed in range(20))
+    seeds = reversed(range(20))  # few seeds reach it, and the time limit does not allow all
+    assert any(short_run(seed).operations["SessionExpired"] for seed in seeds)
 
 
 def test_a_short_run_sends_each_kind_of_read_on_the_query_stream(
