@@ -69,14 +69,13 @@ async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None
 
 async def test_a_proposal_fails_when_the_node_stops(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
-        leader, follower = await cluster.leader_and_follower()
-        # Without a leader transfer, there is no leader for the proposal.
-        await leader.raft.quit(handover=False)
-        await leader.task
+        _, follower = await cluster.leader_and_follower()
+        # Without a majority, there is no leader for the proposal.
+        for node in cluster.nodes.values():
+            if node is not follower:
+                await node.stop()
         proposal = asyncio.create_task(follower.raft.propose(b"e1"))
         await asyncio.sleep(0)
-        for node in cluster.nodes.values():
-            if node is not leader:
-                await node.stop()
+        await follower.stop()
         with pytest.raises((NodeStopped, OutcomeUnknown)):
             await proposal
