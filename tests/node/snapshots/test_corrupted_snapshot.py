@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from pathlib import Path
@@ -33,7 +34,10 @@ async def test_a_leader_replaces_a_corrupted_snapshot(
         leader = await cluster.leader()
         for i in range(20):
             await leader.raft.propose(b"line %d" % i)
+        node = leader.raft._node
+        await asyncio.sleep(node.config.election_timeout)  # it keeps entries for an active member
         index = await leader.raft.admin.make_snapshot()
+        assert node.storage.first_index() > index
         [file] = (leader.log_dir / "snapshots").glob("*.snapshot")
         damage(file)
         late = cluster.restart(late)
