@@ -58,7 +58,7 @@ def put(word):
 
 
 def word_of(entry):
-    """Return the word of an entry, or a description if it has any other value than `put` gave."""
+    """Return the word of an entry, or a description if its values differ from those of `put`."""
     if isinstance(entry, bytes):
         return entry.decode("latin-1")
     return entry.word if entry == put(entry.word) else f"changed: {entry!r}"

@@ -79,8 +79,12 @@ class ApprovalExchange:
 
     def advance(self) -> None:
         """Pass the state of the core to `Approvals`, and its limit to the applier."""
-        raw, approvals, state = self._raw, self._approvals, self._state
-        term, processed, led_term = raw.term, state.conf_applied_index, approvals.led_term
+        raw = self._raw
+        approvals = self._approvals
+        state = self._state
+        term = raw.term
+        processed = state.conf_applied_index
+        led_term = approvals.led_term
         has_role = raw.role is Role.LEADER
         was_deciding = approvals.is_deciding and led_term == term
         is_leader = has_role and (was_deciding or raw.match_term(processed, term))
@@ -93,7 +97,8 @@ class ApprovalExchange:
 
     async def wait_for_reports(self, timeout: float) -> None:
         """Wait until this leader could reject each inherited entry. Ignore a failure."""
-        approvals, term_at = self._approvals, self._context.storage.term
+        approvals = self._approvals
+        term_at = self._context.storage.term
 
         def has_reports() -> bool:
             return approvals.is_deciding and not approvals.open_terms(
@@ -109,7 +114,9 @@ class ApprovalExchange:
 
     async def wait_until_reported(self) -> None:
         """Wait until the leader needs no report of this node. Ignore a failure."""
-        approvals, state, config = self._approvals, self._state, self._context.config
+        approvals = self._approvals
+        state = self._state
+        config = self._context.config
 
         def is_needed() -> bool:
             is_following = state.leader_id not in (INVALID_ID, state.node_id)

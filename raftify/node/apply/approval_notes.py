@@ -71,7 +71,8 @@ class ApprovalNotes:
         Raises:
             StorageError: the directory cannot be read.
         """
-        storage, uid = self._context.storage, self._state.cluster_uid
+        storage = self._context.storage
+        uid = self._state.cluster_uid
         notes = await self._context.executors.storage.run(self._files.notes) if self._files else {}
         if _NOTE in notes:
             index, text = notes[_NOTE]
@@ -99,7 +100,8 @@ class ApprovalNotes:
     def on_applied(self) -> None:
         """Record the last batch. No caller may get one of its results before this call."""
         if live := self._live or self._open_live():
-            numbers, approvals = live.numbers, self._approvals
+            numbers = live.numbers
+            approvals = self._approvals
             numbers[_APPROVED] = approvals.approved
             numbers[_APPLIED_TERM] = max(approvals.applied_term, numbers[_APPLIED_TERM])
             index = self._condition.last_whole(self._state.applied)

@@ -8,9 +8,9 @@ over to node 2. The callers of the entries 8 and 9 get their results from node 2
 entry 7 waits for the undo on node 1, because its next call would otherwise hit node 2 at once.
 
 The cause of a failure can also be the leader's own machine, state or release. It would then refuse
-good calls forever. So a leader that has rejected several entries hands over after some time. That
-time doubles with each such move, because bad calls fail on each leader, and each move ends the work
-that depends on a term.
+good calls forever. So a leader that has rejected several entries transfers the leadership after
+some time. That time doubles with each such transfer, because bad calls fail on each leader, and
+each transfer ends the work that depends on a term.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftify.node.shared.context import NodeContext
 from raftify.wire.report import RunningState
 
 # All times in these constants are numbers of election timeouts.
-#: A leader hands over before an undo that takes longer.
+#: A leader transfers the leadership before an undo that takes longer.
 _LONG_UNDO: Final = 0.1
 #: The time for which a leader keeps its role although it rejects entries, at first and at most.
 _FIRST_PATIENCE: Final = 10
@@ -51,11 +51,11 @@ class HandOver:
         #: The term and the time of this node's last rejection.
         self._last_term = 0
         self._last_time = 0.0
-        #: The term in which this node has rejected more than one entry, until it hands over.
+        #: The term in which this node has rejected more than one entry, until the transfer.
         self._suspect_term = 0
 
     async def before_undo(self, index: int, seconds: float) -> bool:
-        """Wait for the rejection, and hand over. Return True if another member has taken over.
+        """Wait for the rejection, and transfer the leadership. Return True if that has worked.
 
         A `restore` can hold the GIL. That would delay both, and cause an election.
 

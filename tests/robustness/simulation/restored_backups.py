@@ -77,7 +77,7 @@ class BackupTaker(Actor):
         self._final_lines = [*members[0].machine.rows()]
 
     def restore_all(self):
-        """Restore each backup in a simulation of its own. Call it after the run."""
+        """Restore each backup in a separate simulation. Call it after the run."""
         for backup in self._backups:
             simulate(
                 partial(self._check, backup),

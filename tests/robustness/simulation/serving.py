@@ -93,7 +93,7 @@ class Facts(Observer):
             return False
         log, nodes = node.view.raft.raft_log, self._context.cluster.nodes
         indexes = range(max(index, log.first_index()), log.committed + 1)
-        with suppress(RaftifyError):  # a disk that cannot be read is a fault of its own
+        with suppress(RaftifyError):  # a disk that cannot be read is a separate fault
             return any(
                 term in self._forgotten_terms
                 or not self.are_healthy({node, nodes[self._leaders[term]]})
