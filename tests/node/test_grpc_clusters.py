@@ -66,17 +66,20 @@ async def test_blocking_state_machine_methods_delay_no_heartbeat(tmp_path: Path)
 
 
 async def test_results_are_returned_before_the_whole_batch_is_applied(tmp_path: Path) -> None:
-    """Each of a hundred entries takes 10 ms, and the election timeout is 0.2 s."""
+    """Each of 150 entries takes 10 ms, and the election timeout is 0.2 s.
+
+    After a second in `apply`, a snapshot would be due. It takes 0.8 s, and would end the wait.
+    """
     async with LocalCluster(tmp_path, SlowPlain, tick_interval=0.02) as cluster:
         node = await cluster.bootstrap()
-        tasks = [asyncio.create_task(node.raft.propose(f"moment{i}".encode())) for i in range(100)]
+        tasks = [asyncio.create_task(node.raft.propose(f"moment{i}".encode())) for i in range(150)]
         await tasks[0]
         assert not tasks[-1].done()
         await cluster.stop(node)  # it waits while results arrive, also beyond an election timeout
-        assert len(await asyncio.gather(*tasks)) == 100
+        assert len(await asyncio.gather(*tasks)) == 150
         again = cluster.restart(node)
         await again.raft.read_index()
-        assert len(again.machine.order) == 100
+        assert len(again.machine.order) == 150
 
 
 async def test_proposals_of_the_maximum_size_from_followers_and_clients(tmp_path: Path) -> None:
