@@ -5,8 +5,8 @@ what follows a failed attempt:
 
 - The attempt certainly had no effect, and the cause can be temporary, as with NotLeader,
   PeerUnreachable or Overloaded. The request is repeated after a growing random delay.
-- The outcome is unknown. A write fails with OutcomeUnknown, because it could take effect twice.
-  Only a request that is marked as repeatable, such as a read, is sent again.
+- The outcome is unknown. A change of the cluster fails with OutcomeUnknown, because it could take
+  effect twice. Only a request that is marked as repeatable, such as a read, is sent again.
 - The caller gets any other error at once, for example RejectEntry or ProposalTooLarge.
 
 For example, node 1 answers NotLeader and names node 2. The call tries node 2 at once. If node 2
@@ -19,6 +19,8 @@ waiting if a member says that it has no leader.
 At the deadline, the error depends on the last attempt. It is Overloaded or LeaderTransferring if
 the leader has answered so, DeadlineExceeded after an unknown outcome, and otherwise NoLeader. If
 all addresses reject the client, the call fails before its deadline.
+
+Proposals must keep their order. So `ClientProposals` uses only the single steps of this class.
 
 Invariants:
 
@@ -68,6 +70,20 @@ NodeRequest = Callable[[RemoteNode, float], Awaitable[T]]
 #: A client waits until an overloaded leader has capacity. After the other two errors, another
 #: address may accept the request.
 _REPEATED_BY_CLIENTS: Final = (Overloaded, PeerRejected, NodeStopped)
+
+
+def record_error(endpoints: EndpointTracker, error: RaftifyError, address: str) -> bool:
+    """Tell the tracker of a failed attempt. Return True if it had no effect, and is temporary."""
+    is_temporary = is_retryable(error) or isinstance(error, _REPEATED_BY_CLIENTS)
+    # Any other error concerns only its request, so the tracker does not record it.
+    if address and (is_temporary or isinstance(error, OutcomeUnknown)):
+        endpoints.record_failed_request(address, error)
+        if isinstance(error, NodeStopped) or error.reason is ErrorReason.NODE_STOPPED:
+            endpoints.mark_stopping(address)
+        # A node that drops a proposal, for example because it is overloaded, still leads.
+        if not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
+            endpoints.forget_leader(address)
+    return is_temporary
 
 
 class LeaderCall:
@@ -135,26 +151,26 @@ class LeaderCall:
                 calls.ended += 1
             await self.handle_error(failure, address)
 
+    async def find(self) -> RemoteNode:
+        """Return the leader, without sending a request. Raises like `run`."""
+        while (leader := (await self._leader())[0]) is None:
+            await self._back_off()
+        return leader
+
     async def handle_error(self, error: RaftifyError, address: str) -> None:
         """Wait until the next attempt after `error` from `address`, or raise the error."""
+        name_timeout(error, self._timeout)
+        is_temporary = record_error(self._endpoints, error, address)
+        if not (is_temporary or (self._repeatable and isinstance(error, OutcomeUnknown))):
+            raise error
+        if has_used_timeout(error, self._time_left()):
+            raise self.deadline_error(error) from error
+        await self.wait_after(error, address)
+
+    async def wait_after(self, error: RaftifyError, address: str) -> None:
+        """Wait until the next attempt after `error`, which `record_error` has seen already."""
         endpoints = self._endpoints
-        self._last_error = name_timeout(error, self._timeout)
-        is_unknown = isinstance(error, OutcomeUnknown)
-        if not (is_unknown or is_retryable(error) or isinstance(error, _REPEATED_BY_CLIENTS)):
-            raise error  # it concerns only this request, so the tracker does not record it
-        endpoints.record_failed_request(address, error)
-        if isinstance(error, NodeStopped) or error.reason is ErrorReason.NODE_STOPPED:
-            endpoints.mark_stopping(address)
-        if is_unknown:
-            if not self._repeatable:
-                endpoints.forget_leader(address)
-                raise error
-            if has_used_timeout(error, self._time_left()):
-                endpoints.forget_leader(address)
-                raise self._deadline_error() from error
-        # A node that drops a proposal, for example because it is overloaded, still leads.
-        if not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
-            endpoints.forget_leader(address)
+        self._last_error = error
         if isinstance(error, NotLeader):
             hint = error.leader_address or endpoints.address_of(error.leader_id)
             # Follow one hint immediately. Further hints may lead in a circle.
@@ -171,7 +187,7 @@ class LeaderCall:
         """Return the leader and its address. The leader is None if one search does not find it."""
         remaining = self._time_left()
         if remaining <= 0:
-            raise self._deadline_error() from self._last_error
+            raise self.deadline_error(self._last_error) from self._last_error
         endpoints = self._endpoints
         if endpoints.leader is None and endpoints.silent and not endpoints.without_leader:
             # A write to a dead leader has an unknown outcome, so wait for an election first.
@@ -194,10 +210,10 @@ class LeaderCall:
     def _time_left(self) -> float:
         return self._started + self._timeout - asyncio.get_running_loop().time()
 
-    def _deadline_error(self) -> RaftifyError:
+    def deadline_error(self, last_error: RaftifyError | None) -> RaftifyError:
         """Return the error for a passed deadline. Its class depends on the last attempt."""
-        answers = self._endpoints.describe_answers(self._started, own=[self._last_error])
-        match self._last_error:
+        answers = self._endpoints.describe_answers(self._started, own=[last_error])
+        match last_error:
             case Overloaded() | LeaderTransferring() as error:
                 return type(error)(f"{error} (still so after {self._timeout:g} s of retries)")
             case OutcomeUnknown():

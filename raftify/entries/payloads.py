@@ -14,7 +14,6 @@ from typing import Any
 
 from raftify.entries.typed import decode_result, result_codec
 from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError
-from raftify.sessions import WithHeader
 from raftify.state_machine import AbstractLogEntry
 from raftify.wire.raft_service_pb2 import ProposeArgs
 
@@ -25,11 +24,13 @@ def payload(data: object, what: str = "a proposal") -> bytes:
     Raises:
         TypeError: `data` is neither bytes nor an `AbstractLogEntry`.
     """
-    if type(data) is bytes or type(data) is WithHeader:
+    if type(data) is bytes:
         return data
     if isinstance(data, ProposeArgs):  # as in raftify for Rust
         if data.timeout_ms:
             raise ConfigError("timeout_ms is only for the generated stub: pass `timeout` instead")
+        if data != ProposeArgs(msg=data.msg):
+            raise ConfigError("a tag is only for the generated stub: `propose` creates one itself")
         return data.msg
     encoded = data
     if isinstance(data, AbstractLogEntry):

@@ -12,7 +12,8 @@ from typing import BinaryIO, Final
 from raftify.core.types import Entry
 from raftify.errors import ConfigError, StorageError
 from raftify.formats import OLDEST_FORMAT
-from raftify.formats.early import PREFIX, is_of_add_on
+from raftify.formats.early import is_of_add_on
+from raftify.formats.sessions import has_header
 from raftify.peers import Membership
 
 #: The snapshots of the removed add-ons begin with one of these texts.
@@ -67,6 +68,6 @@ def check_entries_not_of_add_on(entries: Iterable[Entry]) -> None:
 
     The log of an add-on begins with such an entry, and has no snapshot at first.
     """
-    first = next((entry.data for entry in entries if entry.data.startswith(PREFIX)), b"")
+    first = next((entry.data for entry in entries if has_header(entry)), b"")
     if is_of_add_on(first):
         raise StorageError(_ADD_ON)

@@ -3,7 +3,8 @@
     codec.py        converts the core's types and errors to protobuf and back
     framing.py      batches of messages and chunks of snapshots, with checksums
     records.py      the other data that nodes store and send
-    session_header.py  the header and the owner of a session's requests
+    tags.py         the tag of a proposal, in a request and in the log
+    snapshot_header.py  the framework's part of a snapshot file
     report.py       `Metrics` and `NodeReport`
     problem.py      `Problem`
     probe.py        the health probe between members

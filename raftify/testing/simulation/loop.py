@@ -25,6 +25,7 @@ from functools import partial
 from typing import Any, TypeVar, TypeVarTuple
 
 from raftify.testing.simulation.process import CURRENT, IN_CALL, Process, close_leftover_coroutines
+from raftify.wire.tags import ID_BYTES
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -74,6 +75,11 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._killed_tasks: list[SimulatedTask] = []
         self.unhandled_errors: list[str] = []
         self.steps = 0
+        self._caller_ids = itertools.count(1)
+
+    def new_caller_id(self) -> bytes:
+        """Return an id for the tags of a node or client. It is unique, and equal in each run."""
+        return next(self._caller_ids).to_bytes(ID_BYTES)
 
     # -- processes --------------------------------------------------------------------------
 
