@@ -144,6 +144,7 @@ check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=start SEEDS=200
 	$(MAKE) sim KIND=rollout SEEDS=200
 	$(MAKE) sim KIND=failures SEEDS=200
+	$(MAKE) sim KIND=calls SEEDS=100
 	$(MAKE) sim KIND=full SEEDS=100
 	$(MAKE) sim KIND=network SEEDS=50
 

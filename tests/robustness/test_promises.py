@@ -105,12 +105,11 @@ def count_references() -> int:
 async def test_a_steady_load_enlarges_neither_the_memory_nor_the_log(cluster: Cluster) -> None:
     """A short version of the steady load. It finds a leak of one object for each write."""
     node = await follower(cluster)
-    session = node.raft.session()
     writes = 1000
     counts = []
     for _ in range(2):
         for _ in range(writes // 50):
-            await asyncio.gather(*(session.propose(b"a") for _ in range(50)))
+            await asyncio.gather(*(node.raft.propose(b"a") for _ in range(50)))
             await node.raft.read_index()
         await asyncio.sleep(5)  # the members take their snapshots in turn
         for each in cluster.running():

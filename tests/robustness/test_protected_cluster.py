@@ -25,7 +25,7 @@ import pathlib, sys
 from raftify import blocking
 secret = pathlib.Path(sys.argv[2]).read_text() if sys.argv[2:] else None
 with blocking.create_client(sys.argv[1], secret=secret, timeout=3600) as client:
-    print("has applied", client.session().propose(b"report").decode())
+    print("has applied", client.propose(b"report").decode())
 """
 _UNAVAILABLE = 2
 

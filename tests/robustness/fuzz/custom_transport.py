@@ -11,9 +11,8 @@ from raftify.transport.protocol.handshake import peer_metadata
 from raftify.transport.protocol.rpcs import RPCS
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import pack_batch
-from tests.robustness.fuzz.cluster import run_scenario
+from tests.robustness.fuzz.cluster import HashChain, run_scenario
 from tests.robustness.fuzz.inputs import chance, change_message, damaged, message, steps
-from tests.robustness.fuzz.sessions import HashChain
 
 #: The request of each method. The core's target covers the contents of messages.
 _REQUESTS = {

@@ -1,140 +1,89 @@
-"""Targets for the session header of an entry, and for the table of the sessions."""
+"""Targets for the replay of the session entries in a log of release 0.3."""
 
 from __future__ import annotations
 
-from hashlib import sha256
-from io import BytesIO
 from random import Random
 from unittest.mock import patch
 
-from raftify import AbstractStateMachine, errors, sessions
-from raftify.wire.session_header import REQUEST, SESSION_PREFIX
+from raftify.formats import sessions
+from raftify.wire.records import Release
+from raftify.wire.snapshot_header import encode_header
 from tests.robustness.fuzz.inputs import chance, damaged, key, number, steps
+from tests.support import old_sessions
+from tests.support.old_sessions import ANYONE, HEADER, PREFIX, Member, after_snapshot
 
-
-class HashChain(AbstractStateMachine):
-    """Its state is a hash of all applied entries. It rejects the entries of an odd length."""
-
-    def __init__(self) -> None:
-        self.state = b""
-
-    def apply(self, data: bytes) -> bytes:
-        if len(data) % 2:
-            raise errors.RejectEntry("the length is odd")
-        self.state = sha256(self.state + data).digest()
-        return self.state
-
-    def query(self, data: bytes) -> bytes:
-        return self.state
-
-    def snapshot(self) -> bytes:
-        return self.state
-
-    def restore(self, data: bytes) -> None:
-        self.state = data
-
-
-class Member:
-    """A state machine with its sessions, as the node drives them."""
-
-    def __init__(self, snapshot: bytes = b"") -> None:
-        self.machine = HashChain()
-        self.table = sessions.SessionTable(self.machine)
-        if snapshot:
-            table, rest = sessions.split_snapshot(BytesIO(snapshot))
-            self.table.restore(table)
-            self.machine.restore(rest.read())
-
-    def apply(self, index: int, entry: bytes) -> bytes:
-        self.machine.entry_index = index
-        data = self.table.begin(entry) if entry.startswith(SESSION_PREFIX) else entry
-        if data is None:
-            return self.table.result
-        try:
-            result = self.machine.apply(data)
-        except errors.RejectEntry as error:
-            result = sessions.Rejection.of(error)
-        if data is not entry:
-            self.table.finish(result)
-        return result
-
-    def snapshot(self) -> bytes:
-        return self.table.encode() + self.machine.snapshot()
+#: The length of the prefix and the stamp in a header.
+_STAMP_END = 24
 
 
 def session_entries(random: Random) -> None:
     """No entry raises, also with a damaged header, and a restored member stays equal."""
-    member = Member()
-    restored = Member()
+    tables = [sessions.StoredSessions(), sessions.StoredSessions()]
     session_id = 0
     for index in steps(random):
-        entry = key(random)
-        if has_header := chance(random, 0.4):
-            entry = _stamped(random, _header(random, session_id) + entry)
-        result = member.apply(index + 1, entry)
-        assert restored.apply(index + 1, entry) == result
-        if isinstance(result, sessions.Rejection):
-            result.error()
-        elif has_header and len(result) == 8:
-            session_id = int.from_bytes(result)
+        entry = _header(random, session_id) + key(random)
+        if chance(random, 0.2):
+            entry = old_sessions.registration()
+            session_id = old_sessions.session_id(index)
+        elif chance(random, 0.2) and len(entry) >= HEADER.size:
+            entry = _stamped(random, entry)
+        first, second = (_replay(table, entry, index) for table in tables)
+        assert first == second
         if chance(random, 0.1):
-            restored = Member(restored.snapshot())
-    assert Member(member.snapshot()).machine.state == member.machine.state
-    assert member.snapshot() == restored.snapshot()
+            tables[1] = after_snapshot(tables[1])
+    assert encode_header(Release(), tables[0]) == encode_header(Release(), tables[1])
 
 
-@patch.multiple(
-    sessions,
-    _MAX_PENDING=5,
-    _MAX_SLOTS=32,
-    MAX_SESSION_BYTES=2000,
-    MAX_TOTAL_BYTES=4000,
-)
+def _replay(table: sessions.StoredSessions, entry: bytes, index: int) -> bytes | None:
+    """Return the data that `apply` receives."""
+    data = table.begin(table.translate(entry), index)
+    table.finish()
+    return data
+
+
+@patch.multiple(sessions, _MAX_PENDING=5, _MAX_SLOTS=32)
 def session_table(random: Random) -> None:
     """At the limits, no header raises, no request runs twice, and a restored table stays equal."""
-    members, opened, applied = [Member(), Member()], [(bytes(8), 0)], set[object]()
-    for index in steps(random, 80):
+    member = Member()
+    restored = Member()
+    opened = [(ANYONE, 0)]
+    applied = set[tuple[int, int]]()
+    for _ in steps(random, 80):
         owner, session_id = random.choice(opened[-4:])
         if chance(random, 0.3):
-            owner, session_id = bytes([random.randrange(3)] * 8), 0
+            owner = bytes([random.randrange(3)] * 8)
+            session_id = 0
         request = session_id, number(random)
         lowest = number(random) if chance(random, 0.2) else 0
-        entry = REQUEST.pack(SESSION_PREFIX, *request, lowest)
-        entry = sessions.with_owner(entry, owner)
+        entry = old_sessions.request(*request, b"", lowest=lowest, owner=owner)
         entry = _stamped(random, entry) if chance(random, 0.1) else entry
-        result = bytes(random.choice((0, 128, 129, 700, 1500)))
-        for member in members:
-            member.machine.entry_index = index
-            if is_applied := member.table.begin(entry) is not None:
-                member.table.finish(result)
+        is_applied = member.apply(entry)
+        assert restored.apply(entry) == is_applied
         if is_applied:
             assert request not in applied
             applied.add(request)
-        elif not session_id and len(member.table.result) == 8:
-            opened.append((owner, int.from_bytes(member.table.result)))
-        assert members[0].table.encode() == members[1].table.encode()
+        elif not session_id:
+            opened.append((owner, member.last_session()))
+        assert member.snapshot() == restored.snapshot()
         if chance(random, 0.2):
-            members[1] = Member(members[1].snapshot())
+            restored.sessions = after_snapshot(restored.sessions)
 
 
 def _header(random: Random, session_id: int) -> bytes:
-    numbers = random.choice((session_id, session_id, 0, 1, 2)), number(random), number(random)
-    return damaged(random, REQUEST.pack(SESSION_PREFIX, *numbers), 0.1)
+    """Return a header without a stamp. A leader of 0.3 has replaced the stamp of a client."""
+    chosen = random.choice((session_id, session_id, 0, 1, 2))
+    header = old_sessions.request(chosen, number(random), b"", lowest=number(random))
+    return header[:_STAMP_END] + damaged(random, header[_STAMP_END:], 0.1)
 
 
 def _stamped(random: Random, entry: bytes) -> bytes:
-    """The leader replaces the stamp of a client."""
-    if not entry.startswith(SESSION_PREFIX):
-        return entry
-    delta = random.choice((0, 10**5, 10**6, 10**9))
-    stamp = sessions.STAMP.pack(SESSION_PREFIX, 10**15, delta)
-    return stamp + entry[len(stamp) :]
+    return old_sessions.stamped(entry, 10**15, random.choice((0, 10**5, 10**6, 10**9)))
 
 
 def any_entry(random: Random) -> bytes:
-    """Return a request as a client sends it, possibly with a header that has a stamp."""
+    """Return the data of a proposal, possibly with a session header that has a stamp."""
     entry = key(random)
     if chance(random, 0.5):
-        stamp = sessions.STAMP.pack(SESSION_PREFIX, number(random), number(random))
-        entry = stamp + _header(random, 0)[len(stamp) :] + entry
-    return entry[: random.randrange(REQUEST.size)] if chance(random, 0.1) else entry
+        stamp = HEADER.pack(PREFIX, number(random), number(random), ANYONE, 0, 0, 0)[:_STAMP_END]
+        entry = stamp + _header(random, 0)[_STAMP_END:] + entry
+    return entry[: random.randrange(HEADER.size)] if chance(random, 0.1) else entry

@@ -13,8 +13,8 @@ INSTRUMENTED = ("raftify", "examples")
 #: By the name of its function, the module of a target and a pattern for the modules whose branches
 #: guide the fuzzer. Instrumented code is slow, and other modules would hide the progress.
 TARGETS = {
-    "session_entries": ("sessions", r"raftify\.sessions"),
-    "session_table": ("sessions", r"raftify\.sessions"),
+    "session_entries": ("sessions", r"formats\.(sessions|early)"),
+    "session_table": ("sessions", r"formats\.(sessions|early)"),
     "machines": ("examples", r"^examples\.(?!support)"),
     "administration": ("cluster", r"raftify\.(cluster|peers)|_handlers|loop\.(conf|prop)"),
     "answers": ("cluster", r"raftify\.(client|cluster|peers)|remote_node"),
@@ -23,7 +23,7 @@ TARGETS = {
     "metadata": ("wire", r"protocol\.handshake|raftify\.peers"),
     "core": ("wire", r"raftify\.core"),
     "command_line": ("responses", r"cli\.|wire\.report|cluster_status"),
-    "snapshots": ("files", r"raftify\.sessions|backup_file|_receiver"),
+    "snapshots": ("files", r"snapshot_header|formats\.sessions|backup_file|_receiver"),
     "certificates": ("files", r"connection\.authority|config\.secret"),
 }
 

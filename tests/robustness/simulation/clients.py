@@ -1,17 +1,15 @@
-"""Clients that use sessions, send many queries at once, or call new and replaced leaders."""
+"""Clients that repeat writes, send many queries at once, or call new and replaced leaders."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 from raftify.client.client import RaftServiceClient
-from raftify.errors import OutcomeUnknown, RaftifyError
-from raftify.errors.reasons import ErrorReason
-from raftify.sessions import WithHeader
+from raftify.errors import RaftifyError
 from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
+from tests.robustness.simulation.unreliable_client import BrokenConnections
 
 #: Seconds between two checks for new leaders.
 _POLL_INTERVAL = 0.05
@@ -21,35 +19,29 @@ _QUERIES = 3
 _READS = 3
 #: Number of concurrent queries on one stream. Some nodes admit only four.
 _CONCURRENT_READS = 6
-#: Number of concurrent calls of a session.
-_SESSION_CALLS = 3
-#: Seconds until an attempt arrives whose connection has broken.
-_ATTEMPT_DELAYS = (0, 0, 0, 0.01, 0.3, 3)
+#: Number of concurrent writes of one client.
+_CONCURRENT_WRITES = 3
 
 
-class SessionClient(WorkloadClient):
-    """Makes overlapping writes in one session. Each must be applied once (thesis section 6.3).
+class RepeatingClient(WorkloadClient):
+    """Makes overlapping writes with one client. Each must be applied once (thesis section 6.3).
 
     It loses some connections. The attempt continues, and can arrive after its repetition.
     """
 
     async def run(self) -> None:
-        context = self.context
-        self._abandoned: list[asyncio.Task[None]] = []
-        addresses = [node.address for node in context.cluster.nodes.values()]
-        client = self._client = context.cluster.client(*addresses, name=self.name)
-        self._session = client.session()
-        self._session._propose = self._unreliable_propose
-        await asyncio.gather(*(self._write_until_end() for _ in range(_SESSION_CALLS)))
-        await asyncio.gather(*self._abandoned)
+        connections = BrokenConnections(self.random, 0.3)
+        client = self._client = connections.client(self.context.cluster, self.name)
+        await asyncio.gather(*(self._write_until_end(client) for _ in range(_CONCURRENT_WRITES)))
+        await connections.wait()
         await self.close()
 
-    async def _write_until_end(self) -> None:
+    async def _write_until_end(self, client: RaftServiceClient) -> None:
         while not self.context.over:
-            await self._write()
+            await self._write(client)
             await sleep_until_end(self.context, self.random.choice([0.01, 0.01, 0.3, 2]))
 
-    async def _write(self) -> None:
+    async def _write(self, client: RaftServiceClient) -> None:
         context, random = self.context, self.random
         number = context.next_number()
         operation = context.workload.draw_write(random, number)
@@ -58,30 +50,12 @@ class SessionClient(WorkloadClient):
         context.writes.append((number, call))
         data = context.workload.encode(operation, number)
         try:
-            result = await self._session.propose(data, timeout=random.choice([0.3, 2.0, 5.0]))
+            result = await client.propose(data, timeout=random.choice([0.3, 2.0, 5.0]))
         except RaftifyError as error:
-            if error.reason is ErrorReason.RESULT_DROPPED:
-                context.fail(f"the small result of {operation} was dropped while its call waited")
             self._record_error(call, error)
         else:
             call.ok(context.workload.decode(operation, result))
             context.record_success()
-
-    async def _unreliable_propose(self, data: bytes, *, timeout: float | None) -> bytes:
-        client = self._client
-        assert client is not None
-        data = WithHeader(data)
-        if self.random.random() > 0.3:
-            return await client.propose(data, timeout=timeout)
-
-        async def send(delay: float) -> None:
-            await asyncio.sleep(delay)
-            with suppress(RaftifyError):
-                await client.propose(data, timeout=timeout)
-
-        self._abandoned.append(asyncio.create_task(send(self.random.choice(_ATTEMPT_DELAYS))))
-        await asyncio.sleep(self.random.choice([0, 0, 0.2]))
-        raise OutcomeUnknown("the connection broke")
 
 
 class ConcurrentReader(WorkloadClient):

@@ -1,6 +1,6 @@
 """The fault run of this project: the default run, and all checks of raftify's own API.
 
-It adds requests, sessions, membership changes, lost disks, compound faults and all ways to
+It adds requests, repetitions, membership changes, lost disks, compound faults and all ways to
 bootstrap a cluster. `make sim` executes it.
 """
 
@@ -29,7 +29,7 @@ from tests.robustness.simulation.checkers import ArchiveChecker, LeaderTaskCheck
 from tests.robustness.simulation.clients import (
     ConcurrentReader,
     NewLeaderClient,
-    SessionClient,
+    RepeatingClient,
     StaleLeaderClient,
 )
 from tests.robustness.simulation.compound_faults import (
@@ -43,7 +43,6 @@ from tests.robustness.simulation.requests import (
     REQUESTS,
     MessageReplayer,
 )
-from tests.robustness.simulation.session_expiry import SessionExpiryNemesis
 from tests.robustness.simulation.watch_client import WatchClient
 from tests.support.simulation import reset_connections
 
@@ -96,14 +95,10 @@ def run_seed(
     if custom_transport is not None:
         config = replace(config, custom_transport=custom_transport)
     compound_faults = COMPOUND_FAULTS if any(faults) else ()
-    # The sessions expire by jumps of a clock, which are faults.
-    sessions_expire = any(faults) and Random(f"{seed}/has expiry").random() < 0.6
 
     def create_actors(context: RunContext) -> list[Actor]:
         context.cluster.observers += [MessageReplayer(), RemovalChecker(context.is_lost)]
         clients = workload_clients(context)
-        # A cluster without sessions has other snapshots, and no entries for its clock.
-        has_sessions = Random(f"{seed}/sessions").random() < 0.6
         # The names of clients determine their random numbers.
         return [
             LeaderTaskChecker(context),
@@ -113,8 +108,7 @@ def run_seed(
             NewLeaderClient(context, "greeter"),
             ConcurrentReader(context, "reader"),
             WatchClient(context, "spectator"),
-            *([SessionClient(context, "repeater")] if has_sessions else []),
-            *([SessionExpiryNemesis(context)] if has_sessions and sessions_expire else []),
+            RepeatingClient(context, "repeater"),
             CompoundFaultNemesis(context, compound_faults),
             *([SnapshotNemesis(context)] if any(faults) else []),
             *([MembershipNemesis(context)] if membership_changes else []),

@@ -15,6 +15,7 @@ KINDS = {
     "start": "tests.cluster.lifecycle_run",
     "rollout": "tests.robustness.simulation.rollout_run",
     "failures": "tests.robustness.simulation.failures_run",
+    "calls": "tests.robustness.simulation.calls.run",
 }
 
 

@@ -40,22 +40,16 @@ def test_short_run_passes(seed: int) -> None:
     assert not report.inconclusive
 
 
-def test_short_runs_repeat_a_request_after_its_session_has_expired() -> None:
-    """A caller gets SessionExpired only for a repetition. A first attempt opens a new session."""
-    seeds = reversed(range(20))  # few seeds reach it, and the time limit does not allow all
-    assert any(short_run(seed).operations["SessionExpired"] for seed in seeds)
-
-
 def test_a_short_run_sends_each_kind_of_read_on_the_query_stream(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     kinds: set[str] = set()
     begin = QueryHandler._begin
 
-    def record(session: QueryHandler, item: ProposeItem, data: bytes, timeout: float) -> object:
+    def record(handler: QueryHandler, item: ProposeItem, data: bytes, timeout: float) -> object:
         is_local = item.stale or item.local
         kinds.add("read index" if item.is_read_index else "local" if is_local else "query")
-        return begin(session, item, data, timeout)
+        return begin(handler, item, data, timeout)
 
     monkeypatch.setattr(QueryHandler, "_begin", record)
     run_seed("short 0", size=3, seconds=8)
