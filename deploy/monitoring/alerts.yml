@@ -95,7 +95,7 @@ groups:
           summary: Callers wait long for reads
           description: Run raftify-cli status. If it names no cause, check the load.
       - alert: RaftifyCallsFail
-        expr: sum by (job, cluster_id, error) (rate(raftify_call_errors_total{error=~"DeadlineExceeded|NoLeader|Overloaded|OutcomeUnknown|LocalApplyPending|QuotaExceeded"}[5m])) > 0
+        expr: sum by (job, cluster_id, error) (rate(raftify_call_errors_total{error=~"DeadlineExceeded|NoLeader|Overloaded|OutcomeUnknown|ResultLost|SessionExpired|LocalApplyPending|QuotaExceeded"}[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:

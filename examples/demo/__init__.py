@@ -1,1 +1,1 @@
-"""`make demo`: kill the leader of a cluster under load, and check that no write was lost."""
+"""`make demo`: kill the leader of a cluster under load, and check each call and each write."""

@@ -1,6 +1,7 @@
-"""Kill the leader of a cluster while clients are writing, and check that no write was lost.
+"""Kill the leader of a cluster while clients are writing, and check each call and each write.
 
-The exit code is 0 if all checks passed.
+No call may fail, and each write must be applied exactly once. The exit code is 0 if all checks
+passed.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from examples.demo.checks import Check, check_writes
+from examples.demo.checks import Check, check_calls, check_writes
 from examples.demo.node import Write
 from examples.demo.report import show_checks, show_nodes, show_throughput
 from examples.demo.writers import History, Writers
@@ -106,7 +107,9 @@ class Demo:
         gap = self.history.longest_gap_after(killed_at)
         self.console.print(
             f"Node {old_leader} was killed. [bold]Node {new_leader} is the new leader.[/]\n"
-            f"No write was acknowledged for [bold]{gap:.2f} s[/]."
+            f"No write was acknowledged for [bold]{gap:.2f} s[/].\n"
+            "`propose` sent the open calls to the new leader: "
+            f"[bold]{len(self.history.errors)} calls failed.[/]"
         )
         result = f"node {new_leader}, after {gap:.2f} s"
         self.checks.append(Check("a new leader was elected", result, new_leader != old_leader))
@@ -129,7 +132,7 @@ class Demo:
     async def check(self) -> None:
         self.console.rule("5. Compare the data on the nodes with the responses to the clients")
         nodes = {i: await child.call("counts") for i, child in self.cluster.running.items()}
-        self.checks += check_writes(self.history, nodes)
+        self.checks += [check_calls(self.history), *check_writes(self.history, nodes)]
         codes = await self.cluster.quit()
         result = "exit codes " + ", ".join(map(str, codes.values()))
         self.checks.append(Check("all nodes stopped cleanly", result, not any(codes.values())))

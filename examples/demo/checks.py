@@ -20,6 +20,15 @@ class Check:
     passed: bool
 
 
+def check_calls(history: History) -> Check:
+    """Check that each call has returned a result, also those that the killed leader had."""
+    errors = history.errors
+    result = f"{len(history.acknowledged) + len(errors):,} calls, {len(errors):,} failed"
+    if errors:
+        result += f"; the first with {type(errors[0]).__name__}: {errors[0]}"
+    return Check("no call failed", result, not errors)
+
+
 def check_writes(history: History, nodes: Mapping[int, Counts]) -> list[Check]:
     """Check the writes on all nodes.
 
@@ -34,7 +43,6 @@ def check_writes(history: History, nodes: Mapping[int, Counts]) -> list[Check]:
     not_sent = {w for counts in nodes.values() for w in counts} - acknowledged - unknown
     first = next(iter(nodes.values()))
     different = [n for n, counts in nodes.items() if counts != first]
-    unknown_applied = sum(write in first for write in unknown)
     return [
         Check(
             "no acknowledged write is missing",
@@ -48,8 +56,7 @@ def check_writes(history: History, nodes: Mapping[int, Counts]) -> list[Check]:
         ),
         Check(
             "all writes were sent by a client",
-            f"{len(unknown)} without a response, {unknown_applied} applied"
-            + (f"; not sent: {_examples({(0, w) for w in not_sent})}" if not_sent else ""),
+            f"{_examples({(0, w) for w in not_sent}) or '0'} not sent",
             not not_sent,
         ),
         Check(

@@ -61,7 +61,7 @@ def show_checks(console: Console, checks: Sequence[Check], seconds: float) -> No
         table.add_column(heading)
     for check in checks:
         mark = Text("✓", "bold green") if check.passed else Text("✗", "bold red")
-        table.add_row(mark, check.name, check.result)
+        table.add_row(mark, check.name, Text(check.result))  # an error can look like markup
     console.print(table)
     if all(check.passed for check in checks):
         console.print(f"[bold green]All checks passed[/] in {seconds:.1f} s.")

@@ -10,8 +10,6 @@ from examples.demo.node import Write
 from raftify import RaftServiceClient, create_client
 from raftify.errors import OutcomeUnknown, RaftifyError
 
-WRITE_TIMEOUT_SECONDS = 5.0
-
 
 @dataclass(slots=True)
 class History:
@@ -21,7 +19,9 @@ class History:
     #: clock.
     acknowledged: list[str] = field(default_factory=list)
     acknowledged_at: list[float] = field(default_factory=list)
-    #: Writes with an unknown outcome: the connection was lost, or the deadline passed.
+    #: The exception of each call that has failed. A failover must not cause any.
+    errors: list[RaftifyError] = field(default_factory=list)
+    #: The failed writes that may have taken effect, for example because the deadline has passed.
     unknown: list[str] = field(default_factory=list)
     #: Writes whose acknowledgement shows that they were applied more than once.
     repeated: list[str] = field(default_factory=list)
@@ -33,6 +33,12 @@ class History:
         if count != 1:
             self.repeated.append(write_id)
 
+    def fail(self, write_id: str, error: RaftifyError) -> None:
+        """Record a write whose call has raised `error`."""
+        self.errors.append(error)
+        if isinstance(error, OutcomeUnknown):
+            self.unknown.append(write_id)
+
     def longest_gap_after(self, time: float) -> float:
         """Return the longest time between two acknowledgements, of which one is after `time`."""
         return max(
@@ -41,7 +47,10 @@ class History:
 
 
 class Writers:
-    """Concurrent writers. Each one sends its next write after the result of the last one."""
+    """Concurrent writers. Each one sends its next write after the result of the last one.
+
+    They need no code for a failover, because `propose` repeats its entry at the next leader.
+    """
 
     def __init__(self, addresses: list[str], history: History, *, count: int) -> None:
         self._addresses = addresses
@@ -68,22 +77,16 @@ class Writers:
 
     async def _write_repeatedly(self, client: RaftServiceClient) -> None:
         while not self._stopping:
-            write_id = f"write-{next(self._numbers)}"
-            while True:
-                if await self._write(client, write_id):
-                    break
-                await asyncio.sleep(0.02)
+            await self._write(client, f"write-{next(self._numbers)}")
 
-    async def _write(self, client: RaftServiceClient, write_id: str) -> bool:
-        """Write once and record the result. Return False if the write had no effect."""
+    async def _write(self, client: RaftServiceClient, write_id: str) -> None:
+        """Call `propose` once, and record its outcome."""
         try:
-            result = await client.propose(Write(write_id), timeout=WRITE_TIMEOUT_SECONDS)
-        except OutcomeUnknown:
-            self._history.unknown.append(write_id)
-            return True
-        except RaftifyError:
-            return False
+            result = await client.propose(Write(write_id))
+        except RaftifyError as error:
+            self._history.fail(write_id, error)
+            await asyncio.sleep(0.02)  # a permanent error must not block the event loop
+            return
         self._history.acknowledge(write_id, result, asyncio.get_running_loop().time())
         async with self._acknowledged:
             self._acknowledged.notify_all()
-        return True

@@ -3,8 +3,9 @@
 All data is in memory. After a restart, the framework restores the latest snapshot and applies the
 later log entries again.
 
-Most state machines need no sessions of their own, because `raft.session()` removes duplicates. It
-cannot recognize a write that an HTTP client sends a second time, because that is a new call.
+`raft.propose` applies each of its calls once, also if the leader fails. But a write that an HTTP
+client sends a second time is a new call, possibly on another node. So this store has sessions,
+which recognize such a write by its number.
 """
 
 from __future__ import annotations

@@ -32,8 +32,6 @@ class KvApi:
         self._cluster = ClusterApi(
             raft, address, address, is_protected=is_protected, finds_cluster=finds_cluster
         )
-        # It repeats an entry if the leader fails, and the state machine receives the entry once.
-        self._session = raft.session()
 
     def create_app(self) -> Starlette:
         return Starlette(
@@ -65,13 +63,13 @@ class KvApi:
     async def write(self, request: Request) -> Response:
         command = parse_write(await read_json(request))
         self._cluster.check_has_cluster()
-        return result_response(await self._session.propose(command, timeout=timeout_of(request)))
+        return result_response(await self._raft.propose(command, timeout=timeout_of(request)))
 
     async def session(self, request: Request) -> Response:
         """Open a session for an HTTP client that repeats its writes, possibly at another node."""
         self._cluster.check_has_cluster()
         command = Command("Open")
-        return result_response(await self._session.propose(command, timeout=timeout_of(request)))
+        return result_response(await self._raft.propose(command, timeout=timeout_of(request)))
 
     async def read(self, request: Request) -> Response:
         """Return the value on this node, which may be old."""

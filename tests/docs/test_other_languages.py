@@ -8,6 +8,9 @@ import re
 import subprocess
 import sys
 import sysconfig
+import uuid
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +20,13 @@ import pytest
 from examples.support.children import TOP
 from raftify import MemStorage, Raft, errors
 from raftify.transport.connection.rpc_errors import status_of, typed_error_in
-from raftify.wire.raft_service_pb2 import ProposeArgs
+from raftify.wire.raft_service_pb2 import Empty, ProposeArgs
 from raftify.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.ports import free_address
 
 PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
-SECTION = PAGE.split("\n## Call a state machine\n")[1]
+SERVER, PROPOSE, REPEAT = re.findall(r"(?s)```python\n(.*?)```", PAGE)
+INCREMENT = b'{"Increment":{}}'
 
 
 def run_without_raftify(arguments: str, folder: Path) -> str:
@@ -32,34 +36,89 @@ def run_without_raftify(arguments: str, folder: Path) -> str:
     return subprocess.check_output(command, cwd=folder, env=environment, text=True)
 
 
-@pytest.mark.real
-async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
-    (tmp_path / "protos").symlink_to(TOP / "protos")
-    run_without_raftify(re.findall(r"python (-m grpc_tools.*)", SECTION)[0], tmp_path)
-    server, client = re.findall(r"(?s)```python\n(.*?)```", SECTION)
-    (tmp_path / "propose.py").write_text(client)
+@asynccontextmanager
+async def counters() -> AsyncIterator[tuple[Raft[Any], Raft[Any], str, str]]:
+    """Run the state machine of the page. Yield a leader, a follower, and their addresses."""
     names: dict[str, Any] = {"__name__": __name__}
-    exec(server, names)
+    exec(SERVER, names)
     counter = names["Counter"]
-    leader, address = free_address(), free_address()
-    async with Raft.bootstrap(1, leader, MemStorage.create(), counter()):
-        ticket = await Raft.request_id(address, leader)
-        follower = Raft.bootstrap(ticket.reserved_id, address, MemStorage.create(), counter())
-        async with follower, grpc.aio.insecure_channel(address) as channel:
+    first, second = free_address(), free_address()
+    async with Raft.bootstrap(1, first, MemStorage.create(), counter()) as leader:
+        ticket = await Raft.request_id(second, first)
+        follower = Raft.bootstrap(ticket.reserved_id, second, MemStorage.create(), counter())
+        async with follower:
             await follower.join_cluster([ticket])
-            output = await asyncio.to_thread(run_without_raftify, f"propose.py {address}", tmp_path)
-            assert f"$ python propose.py 127.0.0.1:7171\n{output}```" in SECTION
+            yield leader, follower, first, second
+
+
+async def error_of(call: Any) -> errors.RaftifyError | None:
+    with pytest.raises(grpc.aio.AioRpcError) as failure:
+        await call
+    return typed_error_in(failure.value)
+
+
+@pytest.mark.real
+async def test_the_programs_propose_and_repeat_through_a_follower(tmp_path: Path) -> None:
+    (tmp_path / "protos").symlink_to(TOP / "protos")
+    run_without_raftify(re.findall(r"python (-m grpc_tools.*)", PAGE)[0], tmp_path)
+    async with counters() as (_, follower, leader_address, address):
+        for name, program in (("propose.py", PROPOSE), ("repeat.py", REPEAT)):
+            (tmp_path / name).write_text(program)
+            output = await asyncio.to_thread(run_without_raftify, f"{name} {address}", tmp_path)
+            assert f"$ python {name} 127.0.0.1:7171\n{output}```" in PAGE
+        assert "first attempt: b'15'\nrepetition: b'15'\n" in output
+        assert await follower.read(lambda counter: counter.count) == 5 + 10 + 10
+        async with grpc.aio.insecure_channel(address) as channel:
             stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
-            with pytest.raises(grpc.aio.AioRpcError) as failure:
-                await stub.Propose(ProposeArgs(), metadata=[("raftify-forward", "no")])
-    error = typed_error_in(failure.value)
+            error = await error_of(
+                stub.Propose(ProposeArgs(), metadata=[("raftify-forward", "no")])
+            )
     assert isinstance(error, errors.NotLeader)
-    assert error.leader_address == leader
+    assert error.leader_address == leader_address
+
+
+@pytest.mark.real
+async def test_calls_in_flight_keep_their_order_and_results_at_the_next_leader() -> None:
+    async with (
+        counters() as (leader, follower, _, address),
+        grpc.aio.insecure_channel(address) as channel,
+    ):
+        stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
+        since = (await stub.GetPeers(Empty())).applied_index
+        tag = {"caller": uuid.uuid4().bytes, "since": since}
+        seven = ProposeArgs(msg=INCREMENT, number=7, **tag)
+        eight = ProposeArgs(msg=INCREMENT, number=8, after=7, lowest_pending=7, **tag)
+        nine = ProposeArgs(msg=INCREMENT, number=9, after=8, lowest_pending=7, **tag)
+
+        assert (await stub.Propose(seven)).result == b"1"
+        assert type(await error_of(stub.Propose(nine))) is errors.Rejected
+        assert (await stub.Propose(eight)).result == b"2"
+        assert (await stub.Propose(nine)).result == b"3"
+
+        await leader.admin.transfer_leader(follower.get_id())
+        results = [(await stub.Propose(call)).result for call in (seven, eight, nine)]
+        assert results == [b"1", b"2", b"3"]
+        assert await follower.read(lambda counter: counter.count) == 3
+
+
+@pytest.mark.real
+async def test_a_call_after_a_refused_one_needs_another_predecessor() -> None:
+    async with counters() as (*_, address), grpc.aio.insecure_channel(address) as channel:
+        stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
+        since = (await stub.GetPeers(Empty())).applied_index
+        tag = {"caller": uuid.uuid4().bytes, "since": since, "lowest_pending": 7}
+        await stub.Propose(ProposeArgs(msg=INCREMENT, number=7, **tag))
+        eight = ProposeArgs(msg=bytes(5_000_000), number=8, after=7, **tag)
+        assert type(await error_of(stub.Propose(eight))) is errors.ProposalTooLarge
+        nine = ProposeArgs(msg=INCREMENT, number=9, after=8, **tag)
+        assert type(await error_of(stub.Propose(nine))) is errors.Rejected
+        nine.after = 7
+        assert (await stub.Propose(nine)).result == b"2"
 
 
 def test_the_table_has_the_statuses_of_the_errors() -> None:
-    rows = re.findall(r"(?m)^\| (`.*`) \| `([A-Z_]+)` \|", SECTION)
-    assert len(rows) == 8
+    rows = re.findall(r"(?m)^\| (`.*`) \| `([A-Z_]+)` \|", PAGE)
+    assert len(rows) == 11
     for kinds, status in rows:
         for kind in re.findall(r"\w+", kinds):
             assert status_of(getattr(errors, kind)("")).name == status

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import sys
 from pathlib import Path
@@ -9,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from examples.demo.__main__ import create_empty_directory, main
-from examples.demo.checks import check_writes
+from examples.demo.checks import check_calls, check_writes
 from examples.demo.writers import History
+from raftify.errors import DeadlineExceeded, NoLeader, RaftifyError
 from tests.support.programs import (
     names_in,
     needs_proc,
@@ -41,6 +43,16 @@ def test_a_write_with_unknown_outcome_may_be_applied_or_not() -> None:
     applied, not_applied = {"a": 1, "u": 1}, {"a": 1}
     assert all(results(history(["a"], ["u"]), applied, applied, applied))
     assert all(results(history(["a"], ["u"]), not_applied, not_applied, not_applied))
+
+
+@pytest.mark.parametrize(("error", "unknown"), [(NoLeader(""), []), (DeadlineExceeded(""), ["b"])])
+def test_a_failed_call_is_detected(error: RaftifyError, unknown: list[str]) -> None:
+    recorded = history(["a"])
+    assert check_calls(recorded).passed
+    recorded.fail("b", error)
+    assert not check_calls(recorded).passed
+    assert type(error).__name__ in check_calls(recorded).result
+    assert recorded.unknown == unknown
 
 
 def test_a_missing_write_is_detected() -> None:
@@ -84,6 +96,7 @@ async def test_the_demo_succeeds(tmp_path: Path) -> None:
         output, _ = await demo.communicate()
     assert demo.returncode == 0, output.decode()
     assert b"All checks passed" in output
+    assert re.search(rb"no call failed .* calls, 0 failed", output)
     assert processes_of(tmp_path) == []
 
 
