@@ -15,9 +15,9 @@ tests/compatibility/releases/NAME.tar.xz has a folder for each kind of state mac
     snapshot       the result of `snapshot`, as a program could save it (only the base classes)
     recordings/    the files of `StateMachineSuite` (not for each kind)
 
-The log after the snapshot has sessions with repetitions, plain and refused entries, digests, and
-changes of the membership. The wall clock steps back, and is unset for some time. If the release has
-these features, the log also has failed entries and the switch to version 2.
+The log after the snapshot has plain and refused entries, digests, and changes of the membership.
+The wall clock steps back, and is unset for some time. If the release has these features, the log
+also has sessions with repetitions, failed entries, and the switch to version 2.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ import tarfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -48,6 +49,8 @@ machines: Any = untyped_machines
 _RELEASES = Path(machines.__file__).with_name("releases")
 _START = datetime(2026, 1, 1, tzinfo=UTC)
 _HAS_VERSIONS = hasattr(raftify.AbstractStateMachine, "machine_version")
+#: Later releases have tags instead, and append no repetition.
+_HAS_SESSIONS = find_spec("raftify.sessions") is not None
 _DIGEST_INTERVAL = 0.2
 _CLI = "import sys; from raftify.cli.main import main; sys.exit(main())"
 
@@ -132,7 +135,8 @@ class Site:
                     await asyncio.sleep(0.001)
                 await raft.admin.make_snapshot()
             await batch
-            await self._put_twice(client, session, f"repeated {name}")
+            if _HAS_SESSIONS:
+                await self._put_twice(client, session, f"repeated {name}")
             await self._put(client, f"plain {name}")
             if self._kind == "bytes":
                 await self._put(client, f"\xc1raftify{' ' * 70}{name}")

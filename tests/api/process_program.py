@@ -9,6 +9,7 @@ import asyncio
 import inspect
 import multiprocessing
 import os
+import random
 import subprocess
 import sys
 import threading
@@ -19,6 +20,7 @@ from pathlib import Path
 
 from raftify import RaftServiceClient, create_client
 from raftify.errors import RaftifyError
+from tests.support.fake_cluster import FakeCluster
 from tests.support.local_cluster import LocalCluster
 
 #: Functions by name.
@@ -69,6 +71,40 @@ def forked_clients(address: str) -> None:
             report({"used": lambda: propose(used), "get_peers": used.get_cluster_view})
         )
     )
+
+
+def seeded_workers(address: str) -> None:
+    """Each process seeds `random`, and makes the first call of a client from before the fork."""
+    random.seed(1)
+    client = create_client(address)
+
+    def work(name: str) -> None:
+        random.seed(1)
+        say(name, asyncio.run(propose(client)))
+
+    fork(partial(work, "first"))
+    fork(partial(work, "second"))
+    work("parent")
+    asyncio.run(client.close())
+
+
+def ids_around_a_fork(_: str) -> None:
+    """gRPC does not survive a fork, but a custom network can. Fake nodes stand for that."""
+    cluster = FakeCluster()
+    client = cluster.client()
+    loop = asyncio.new_event_loop()
+
+    def work(name: str) -> None:
+        loop.run_until_complete(propose(client))
+        tag = cluster.nodes[1].tags[-1]
+        assert tag is not None
+        say(name, tag[0].hex())
+
+    work("before")
+    fork(partial(work, "child"))
+    work("parent")
+    loop.run_until_complete(client.close())
+    loop.close()
 
 
 def client_of_another_thread(address: str) -> None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
-import sys
+import random
 from pathlib import Path
 
 import pytest
@@ -88,25 +87,31 @@ async def test_calls_from_a_thread_without_an_event_loop(tmp_path: Path) -> None
         assert await asyncio.to_thread(propose) == b"e:1"
 
 
-FORKED_SESSION = """
-import asyncio, os
-from raftify import ConfigError, Session
-
-async def propose(data, timeout):
-    return b"\\1"
-
-session = Session(propose, 1)
-asyncio.run(session.propose(b"first"))
-if not os.fork():
-    try:
-        asyncio.run(session.propose(b"second"))
-    except ConfigError:
-        os._exit(0)
-    os._exit(1)
-assert os.wait()[1] == 0
-"""
+@needs_fork
+async def test_forked_workers_with_the_same_seed_are_different_callers(tmp_path: Path) -> None:
+    """With the same id, the first call of a worker would get the result of the previous worker."""
+    async with LocalCluster(tmp_path) as cluster:
+        node = await cluster.bootstrap()
+        results = await run("seeded_workers", node.address)
+    assert results == {"first": "b'e:1'", "second": "b'e:2'", "parent": "b'e:3'", "exit code": "0"}
 
 
-@pytest.mark.slow
-def test_a_forked_process_cannot_use_the_numbers_of_a_session() -> None:
-    subprocess.run([sys.executable, "-c", FORKED_SESSION], check=True)
+@needs_fork
+async def test_a_fork_changes_the_id_of_a_used_client_in_the_same_event_loop() -> None:
+    results = await run("ids_around_a_fork", "")
+    assert results["exit code"] == "0"
+    assert results["before"] == results["parent"] != results["child"]
+
+
+async def test_a_node_with_the_same_seed_is_another_caller_after_a_restart(tmp_path: Path) -> None:
+    state = random.getstate()
+    async with LocalCluster(tmp_path) as cluster:
+        try:
+            random.seed(1)
+            node = await cluster.bootstrap()
+            assert await node.raft.propose(b"e") == b"e:1"
+            await cluster.stop(node)
+            random.seed(1)
+            assert await cluster.restart(node).raft.propose(b"e") == b"e:2"
+        finally:
+            random.setstate(state)

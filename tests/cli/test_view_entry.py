@@ -17,7 +17,6 @@ from raftify.core.types import (
     Entry,
     EntryType,
 )
-from raftify.node.apply.applier import EMPTY_PROPOSAL
 from raftify.peers import Peer
 from raftify.wire.records import (
     RejectFailed,
@@ -29,6 +28,7 @@ from raftify.wire.records import (
     encode_command,
     encode_peers,
 )
+from raftify.wire.tags import UNTAGGED, tag_context
 
 ADD, REMOVE, LEARN = (
     ConfChangeType.ADD_NODE,
@@ -49,7 +49,14 @@ def change_entry(change: ConfChangeV2) -> Entry:
         (Entry(data=b"\x00\xff"), "normal", "0x00ff", {"data_hex": "00ff"}),
         (Entry(data=b"\x1b[31m"), "normal", "0x1b5b33316d", {"data_hex": "1b5b33316d"}),
         (Entry(), "no-op", "(first entry of a new leader)", {}),
-        (Entry(context=EMPTY_PROPOSAL), "normal", "(empty)", {"data": ""}),
+        (Entry(context=b"\x00"), "normal", "(empty)", {"data": ""}),  # of release 0.3
+        (Entry(context=UNTAGGED), "normal", "(empty)", {"data": ""}),
+        (
+            Entry(data=b"\x00\xff", context=tag_context(bytes(12), 1, 1)),
+            "normal",
+            "0x00ff",
+            {"data_hex": "00ff"},
+        ),
         (
             Entry(context=encode_command(ReserveId("10.0.0.4:1"))),
             "internal",

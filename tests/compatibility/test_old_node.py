@@ -17,9 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify import Raft, create_client
+from raftify import Raft
 from raftify.errors import StorageCorrupted
-from raftify.sessions import WithHeader
 from raftify.storage import LogReader
 from raftify.wire.report import decode_report
 from tests.compatibility.archives import data_of, node_options, unpack
@@ -27,25 +26,21 @@ from tests.compatibility.programs import Words
 from tests.support.ports import free_address
 
 
-def last_call(files: Path) -> tuple[bytes, bytes]:
-    """Return the last request of the old client, and its response."""
-    call = json.loads((files / "call.json").read_text())
-    return bytes.fromhex(call["request"]), bytes.fromhex(call["response"])
+def last_request(files: Path) -> bytes:
+    """Return the last request of the old client."""
+    return bytes.fromhex(json.loads((files / "call.json").read_text())["request"])
 
 
 @pytest.mark.real
 @pytest.mark.usefixtures("same_machine")
 @pytest.mark.parametrize("source", ["stopped", "crashed", "backup"])
 async def test_a_node_continues_with_old_data(source: str, tmp_path: Path) -> None:
-    """The repeated call of an old client gets its first response, and has no second effect."""
+    """The last word is in a request of a session."""
     unpack("0.3.0", tmp_path)
     address = free_address()
     options = node_options(address, data_of(tmp_path, source, address))
-    request, response = last_call(tmp_path)
     async with asyncio.timeout(50), Raft.open(Words(), **options) as raft:
         await raft.ready(timeout=30)
-        async with create_client(options["address"]) as client:
-            assert await client.propose(WithHeader(request)) == response
         assert json.loads(await raft.query(b"")) == ["ann", "bob", "eve"]
         assert await raft.propose(b"new") == b"4"
         assert set(raft.metrics().membership.blocked_names) == {"early", "late"}
@@ -57,7 +52,7 @@ def test_the_crashed_node_needs_its_snapshot_and_its_tail_file(tmp_path: Path) -
     with LogReader.open(tmp_path / "crashed") as log:
         assert 1 < log.snapshot.metadata.index < log.last_index
     last_word = b"eve"
-    assert last_word in last_call(tmp_path)[0]
+    assert last_word in last_request(tmp_path)
     assert last_word in (tmp_path / "crashed/log.tail").read_bytes()
     (tmp_path / "crashed/log.tail").unlink()
     with pytest.raises(StorageCorrupted, match="is missing"):

@@ -1,30 +1,23 @@
 """The rules that tell the two kinds of format 1 apart. tests/compatibility has real data."""
 
-import io
 from struct import Struct
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftify.core.types import Entry
 from raftify.formats.early import EarlyHeaders
-from raftify.sessions import (
-    STAMP,
-    Rejection,
-    SessionTable,
-    split_snapshot,
-    without_header,
-)
+from raftify.formats.sessions import SessionEntry, StoredSessions, data_for_display, has_header
 from raftify.storage import LogReader
-from raftify.wire.session_header import REQUEST, SESSION_PREFIX, owner_of
 from tests.compatibility.archives import unpack
-from tests.compatibility.programs import Words
+from tests.support.old_sessions import HEADER, PREFIX, after_snapshot, owner_of
 
 #: The prefix; a flag; the stamp; the owner; the session id; the number; the lowest pending number.
 EARLY = Struct("<8s?QQI8sQQQ")
 NOW = 1_800_000_000_000_000
 SESSION = 0x1122334455667788
-owners = st.sampled_from([bytes(8), *(owner_of(name, is_administrator=False) for name in "abc")])
+owners = st.sampled_from([bytes(8), *map(owner_of, "abc")])
 #: From a clock that was never set up to the year 2255.
 times = st.integers(1, 9 * 10**15)
 deltas = st.integers(0, 10**12)
@@ -32,12 +25,15 @@ deltas = st.integers(0, 10**12)
 
 def early(data=b"data", *, time=0, delta=0, owner=bytes(8), session=SESSION, flag=False):
     checksum = 0xC0FFEE01 if time else 0
-    return EARLY.pack(SESSION_PREFIX, flag, time, delta, checksum, owner, session, 3, 2) + data
+    return EARLY.pack(PREFIX, flag, time, delta, checksum, owner, session, 3, 2) + data
 
 
 def later(data=b"data", *, time=0, delta=0, owner=bytes(8), session=SESSION):
-    ending = REQUEST.pack(SESSION_PREFIX, session, 3, 2)[STAMP.size + len(owner) :]
-    return STAMP.pack(SESSION_PREFIX, time, delta) + owner + ending + data
+    return HEADER.pack(PREFIX, time, delta, owner, session, 3, 2) + data
+
+
+def without_header(data):
+    return data_for_display(Entry(data=data))
 
 
 @given(times, deltas, owners, st.booleans(), st.binary(max_size=20))
@@ -82,21 +78,25 @@ def test_no_early_stamp_follows_a_later_one():
     ],
 )
 def test_entries_without_a_session(entry, expected):
-    table = SessionTable(Words())
-    table.omit(early(time=NOW, session=1))
-    assert table.begin(table.translate(entry)) == expected
+    sessions = StoredSessions()
+    sessions.omit(SessionEntry(early(time=NOW, session=1)), 1)
+    assert sessions.begin(sessions.translate(entry), 2) == expected
 
 
 def test_a_snapshot_can_divide_the_early_log_at_each_entry(tmp_path):
     unpack("early-format-1", tmp_path, "bytes/crashed")
     with LogReader.open(tmp_path) as log:
-        entries = [entry for entry in log.entries() if entry.data.startswith(SESSION_PREFIX)]
+        entries = [entry for entry in log.entries() if has_header(entry)]
     assert len(entries) > 100
-    machine = Words()
-    table = SessionTable(machine)
+    whole = StoredSessions()
+    divided = StoredSessions()
+    applied = set()
     for entry in entries:
-        machine.entry_index = entry.index
-        assert not isinstance(table.omit(entry.data, b"applied"), Rejection)
-        encoded, _ = split_snapshot(io.BytesIO(table.encode()))
-        table = SessionTable(machine)
-        table.restore(encoded)
+        data = whole.begin(whole.translate(entry.data), entry.index)
+        assert divided.begin(divided.translate(entry.data), entry.index) == data
+        whole.finish()
+        divided.finish()
+        divided = after_snapshot(divided)
+        if data is not None:
+            applied.add(data)
+    assert applied == {data_for_display(entry) for entry in entries} - {None}

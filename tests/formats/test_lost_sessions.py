@@ -7,11 +7,7 @@ import pytest
 
 from raftify.core import Entry
 from raftify.formats.lost_sessions import LostSessions
-from raftify.sessions import CLOCK_ENTRY, OPEN_ENTRY, STAMP, Rejection, SessionTable
-from raftify.wire.session_header import REQUEST, SESSION_PREFIX
-from tests.compatibility.programs import Words
-
-SECOND = 1_000_000
+from tests.support.old_sessions import CLOCK_ENTRY, SECOND, Member, registration, request, stamped
 
 
 class Log:
@@ -23,33 +19,36 @@ class Log:
         self.applied = []
         self.term = 2
         self.time = 1_800_000_000 * SECOND
-        self._machine = Words()
-        self._table = SessionTable(self._machine)
+        self._member = Member()
         self.numbers = Counter()
 
     def append(self, data, after=None, *, noise=7):
-        """`after` is the delta of the stamp. With None, the entry continues a batch."""
+        """Return True if `apply` receives the entry.
+
+        `after` is the delta of the stamp. With None, the entry continues a batch.
+        """
         if after is not None:
             self.time += after + noise
-            data = STAMP.pack(SESSION_PREFIX, self.time, after) + data[STAMP.size :]
-        index = self._machine.entry_index = len(self.entries) + 1
+            data = stamped(data, self.time, after)
+        index = len(self.entries) + 1
         self.entries.append(Entry(term=self.term, index=index, data=data))
-        return self._table.omit(data, b"applied %d" % index)
+        return self._member.apply(data)
 
     def open(self, after=1000):
-        return int.from_bytes(self.append(OPEN_ENTRY, after))
+        self.append(registration(), after)
+        return self._member.last_session()
 
     def request(self, session, after=1000, *, fails=False, number=None):
         """Append the next request, as a client without concurrent calls does."""
         number = self.numbers[session] if number is None else number
         self.numbers[session] = number + 1
-        data = REQUEST.pack(SESSION_PREFIX, session, number, number) + b"the same data"
-        result = self.append(data, after)
+        data = request(session, number, b"the same data", lowest=number)
+        is_applied = self.append(data, after)
         if fails:
             self.rejected.add(len(self.entries))
-        elif result == b"applied %d" % len(self.entries):
+        elif is_applied:
             self.applied.append(len(self.entries))
-        return result
+        return is_applied
 
     def idle(self, seconds):
         for _ in range(seconds // 60):
@@ -57,7 +56,7 @@ class Log:
 
     def call_after_expiry(self, *sessions):
         for session in sessions:
-            assert isinstance(self.request(session), Rejection)
+            assert not self.request(session)
         for session in sessions:
             self.request(self.open(), number=self.numbers[session] - 1)
 
@@ -75,12 +74,8 @@ class Log:
         sessions.read(entries)
         if is_repaired:
             sessions.first_rejected = min(self.rejected)
-        table, applied = SessionTable(self._machine), []
-        for entry in map(sessions.repair, entries):
-            self._machine.entry_index = entry.index
-            if table.omit(entry.data, result := b"applied %d" % entry.index) == result:
-                applied.append(entry.index)
-        return applied
+        member = Member()
+        return [entry.index for entry in map(sessions.repair, entries) if member.apply(entry.data)]
 
 
 def a_failure(log, session):
