@@ -23,7 +23,7 @@ def seconds(timeout: float | None, default: float) -> float:
     """Return `timeout` or, if it is None, `default`. It must be a positive number."""
     if timeout is None:
         return default
-    if isinstance(timeout, bool) or not isinstance(timeout, int | float):
+    if type(timeout) is bool or not isinstance(timeout, (int, float)):
         raise TypeError(f"timeout must be a number of seconds, not {timeout!r:.60}")
     if not 0 < timeout <= MAX_SECONDS:
         raise ConfigError(
