@@ -102,6 +102,22 @@ async def test_calls_in_flight_keep_their_order_and_results_at_the_next_leader()
 
 
 @pytest.mark.real
+async def test_a_call_can_be_repeated_at_another_member() -> None:
+    async with (
+        counters() as (leader, _, leader_address, address),
+        grpc.aio.insecure_channel(leader_address) as first,
+        grpc.aio.insecure_channel(address) as second,
+    ):
+        stubs = [RaftServiceStub(each) for each in (first, second)]  # type: ignore[no-untyped-call]
+        since = (await stubs[0].GetPeers(Empty())).applied_index
+        call = ProposeArgs(msg=INCREMENT, caller=uuid.uuid4().bytes, number=1, since=since)
+        assert [(await stub.Propose(call)).result for stub in stubs] == [b"1", b"1"]
+        call.caller = bytes(11)
+        assert type(await error_of(stubs[1].Propose(call))) is errors.ConfigError
+        assert await leader.read(lambda counter: counter.count) == 1
+
+
+@pytest.mark.real
 async def test_a_call_after_a_refused_one_needs_another_predecessor() -> None:
     async with counters() as (*_, address), grpc.aio.insecure_channel(address) as channel:
         stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
