@@ -22,6 +22,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from contextlib import contextmanager
 from contextvars import Context, copy_context
 from functools import partial
+from hashlib import blake2b
 from typing import Any, TypeVar, TypeVarTuple
 
 from raftify.testing.simulation.process import CURRENT, IN_CALL, Process, close_leftover_coroutines
@@ -57,7 +58,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             tasks that were never retrieved.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, seed: int | str = 0) -> None:
         super().__init__()
         self.now = 0.0
         self._ready: deque[asyncio.Handle] = deque()
@@ -75,11 +76,16 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._killed_tasks: list[SimulatedTask] = []
         self.unhandled_errors: list[str] = []
         self.steps = 0
-        self._caller_ids = itertools.count(1)
+        self._seed = seed
+        self._caller_numbers = itertools.count(1)
 
     def new_caller_id(self) -> bytes:
-        """Return an id for the tags of a node or client. It is unique, and equal in each run."""
-        return next(self._caller_ids).to_bytes(ID_BYTES)
+        """Return an id for the tags of a node or client. It is unique, and equal in each run.
+
+        Another seed has other ids. So a simulation can continue with the log of an earlier one.
+        """
+        name = f"{self._seed}/{next(self._caller_numbers)}"
+        return blake2b(name.encode(), digest_size=ID_BYTES).digest()
 
     # -- processes --------------------------------------------------------------------------
 

@@ -82,7 +82,8 @@ class BackupTaker(Actor):
             simulate(
                 partial(self._check, backup),
                 machine=partial(self._workload.last_release, backup.bad_interval),
-                seed=self.context.config.seed,
+                # With the seed of the run, the node would get the id of a caller in the backup.
+                seed=f"{self.context.config.seed}/restored",
             )
 
     async def _check(self, backup, cluster):
