@@ -6,7 +6,13 @@ import asyncio
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, OutcomeUnknown, PermissionDenied, ResultLost
+from raftify.errors import (
+    DeadlineExceeded,
+    OutcomeUnknown,
+    PermissionDenied,
+    RaftifyError,
+    ResultLost,
+)
 from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, FakeRemote
 
@@ -18,8 +24,9 @@ async def test_a_refused_repetition_leaves_the_outcome_unknown() -> None:
     refusal = PermissionDenied("refused")
     cluster.nodes[1].script.extend([OutcomeUnknown("lost"), refusal])
     async with cluster.client() as client:
-        with pytest.raises(OutcomeUnknown) as caught:
+        with pytest.raises(RaftifyError) as caught:
             await client.propose(b"a")
+    assert isinstance(caught.value, OutcomeUnknown)
     assert caught.value.__cause__ is refusal
 
 
