@@ -40,6 +40,7 @@ from typing import Final, TypeVar
 from raftify.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.concurrency.backoff import MAX_DELAY, Backoff
 from raftify.errors import (
+    DeadlineExceeded,
     LeaderTransferring,
     NodeStopped,
     NoLeader,
@@ -80,8 +81,10 @@ def record_error(endpoints: EndpointTracker, error: RaftifyError, address: str) 
         endpoints.record_failed_request(address, error)
         if isinstance(error, NodeStopped) or error.reason is ErrorReason.NODE_STOPPED:
             endpoints.mark_stopping(address)
+        if isinstance(error, DeadlineExceeded):
+            endpoints.mark_silent(address)  # calls with more time can still wait for this node
         # A node that drops a proposal, for example because it is overloaded, still leads.
-        if not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
+        elif not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
             endpoints.forget_leader(address)
     return is_temporary
 
