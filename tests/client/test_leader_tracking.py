@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -115,8 +115,10 @@ async def test_a_leader_that_answers_calls_but_no_questions_is_kept(
             await asyncio.sleep(1)
 
 
+@pytest.mark.parametrize(("operation", "sent"), [("propose", 0), ("change_config", 1)])
 @virtual_time
-async def test_a_later_call_to_a_silent_leader_is_watched() -> None:
+async def test_a_later_call_to_a_silent_leader_is_watched(operation: str, sent: int) -> None:
+    """A proposal is not sent, because it waits for a recent index from that leader."""
     cluster = FakeCluster()
     async with cluster.client() as client:
         await client.propose(b"first")
@@ -124,13 +126,15 @@ async def test_a_later_call_to_a_silent_leader_is_watched() -> None:
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(client.propose(b"it becomes silent"), 1.0)
         await asyncio.sleep(5.0)
-        pending = asyncio.create_task(client.propose(b"x"))
+        before = cluster.calls(operation)[0]
+        pending = asyncio.ensure_future(MUTATIONS[operation](client))
         await asyncio.sleep(5.0)
-        assert cluster.calls("propose") == [3, 0, 0]
+        assert cluster.calls(operation) == [before + sent, 0, 0]
         cluster.elect(2)
         await asyncio.sleep(PROBE_TIMEOUT)
         assert cluster.remotes[0].closed
         await asyncio.gather(pending, return_exceptions=True)
+        assert cluster.calls(operation)[1] == 1 - sent
 
 
 @pytest.mark.parametrize(("believes", "election"), [(1, 2.0), (0, 6.0)], ids=["early", "late"])
@@ -346,7 +350,7 @@ async def test_a_rejected_call_is_retried(*, rejection: RaftifyError, known: boo
     assert cluster.calls("propose") == [2 + known, 0, 0]
 
 
-MUTATIONS: dict[str, Callable[[RaftServiceClient], object]] = {
+MUTATIONS: dict[str, Callable[[RaftServiceClient], Awaitable[object]]] = {
     "propose": lambda client: client.propose(b"x"),
     "change_config": lambda client: client.change_config(remove=[3]),
     "leave_joint": lambda client: client.admin.leave_joint(),
@@ -355,8 +359,7 @@ MUTATIONS: dict[str, Callable[[RaftServiceClient], object]] = {
 }
 
 
-@pytest.mark.parametrize("operation", MUTATIONS)
-@pytest.mark.parametrize(
+unknown_outcomes = pytest.mark.parametrize(
     "error",
     [
         OutcomeUnknown("?"),
@@ -365,6 +368,24 @@ MUTATIONS: dict[str, Callable[[RaftServiceClient], object]] = {
     ],
     ids=lambda error: type(error).__name__,
 )
+
+
+@unknown_outcomes
+@virtual_time
+async def test_a_proposal_with_unknown_outcome_is_repeated_with_its_tag(
+    error: RaftifyError,
+) -> None:
+    cluster = FakeCluster()
+    async with cluster.client() as client:
+        cluster.nodes[1].script.append(error)
+        assert await client.propose(b"x") == b"applied x"
+    first, second = cluster.nodes[1].tags
+    assert first is not None
+    assert second == first
+
+
+@pytest.mark.parametrize("operation", [name for name in MUTATIONS if name != "propose"])
+@unknown_outcomes
 @virtual_time
 async def test_a_mutation_with_unknown_outcome_is_not_retried(
     operation: str, error: RaftifyError
@@ -374,7 +395,7 @@ async def test_a_mutation_with_unknown_outcome_is_not_retried(
         for known in (False, True):
             cluster.nodes[1].script.append(error)
             with pytest.raises(OutcomeUnknown) as caught:
-                await MUTATIONS[operation](client)  # type: ignore[misc]  # all values are coroutines
+                await MUTATIONS[operation](client)
             assert caught.value is error
             assert cluster.calls(operation) == [1 + known, 0, 0]
 
@@ -403,9 +424,10 @@ async def test_a_stopping_leader_causes_only_one_unknown_outcome() -> None:
         cluster.nodes[1].script.extend(interrupted_by(stop) for _ in range(100))
         asyncio.get_running_loop().call_later(0.5, cluster.elect, 2)
         with pytest.raises(OutcomeUnknown):
-            await client.propose(b"2")
+            await client.change_config(remove=[3])
         await client.propose(b"3")
         assert cluster.nodes[2].applied == [b"3"]
+        assert cluster.calls("propose") == [1, 1, 0]
 
 
 @virtual_time
@@ -423,11 +445,9 @@ async def test_a_restarted_leader_is_used_again() -> None:
     cluster = FakeCluster(1)
     async with cluster.client() as client:
         cluster.nodes[1].script.append(interrupted_by(NodeStopped("node 1 is stopping")))
-        with pytest.raises(OutcomeUnknown):
-            await client.propose(b"1")
-        await client.propose(b"2")
+        await client.propose(b"1")
         assert now() < STOPPING_TIME + MAX_DELAY
-        assert cluster.nodes[1].applied == [b"2"]
+        assert cluster.nodes[1].applied == [b"1"]
 
 
 @pytest.mark.parametrize(

@@ -121,4 +121,4 @@ async def test_an_error_has_no_text_of_another_request(kind: type[RaftifyError])
             await other.run(lambda node, seconds: node.read_index(timeout=seconds))
         assert "private" not in str(raised.value)
         if kind is ProposalDropped:  # the call that has got the error still shows it
-            assert "private" in str(call._deadline_error())
+            assert "private" in str(call.deadline_error(call._last_error))

@@ -21,13 +21,11 @@ from raftify import (
     ConfigError,
     LocalApplyPending,
     MemStorage,
-    OutcomeUnknown,
     QueryFailed,
     Raft,
     RejectEntry,
 )
-from raftify.errors import UnsupportedCommand
-from raftify.errors.reasons import ErrorReason
+from raftify.errors import ResultLost, UnsupportedCommand
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -151,7 +149,7 @@ async def test_each_caller_gets_the_declared_type(cluster: Cluster, machine: typ
 async def test_the_outcomes_of_many_entries_are_separate(cluster: Cluster) -> None:
     entries: list[Any] = [Set("", "a"), Get("a"), Wrong("number"), Set("a", "b"), Clear()]
     outcomes = await cluster.nodes[1].raft.propose_many(entries, return_exceptions=True)
-    assert [*map(type, outcomes[:3])] == [RejectEntry, UnsupportedCommand, OutcomeUnknown]
+    assert [*map(type, outcomes[:3])] == [RejectEntry, UnsupportedCommand, ResultLost]
     assert outcomes[3:] == [None, ["a"]]
 
 
@@ -160,9 +158,8 @@ async def test_the_outcomes_of_many_entries_are_separate(cluster: Cluster) -> No
 async def test_a_wrong_result_stops_no_node(cluster: Cluster, entry: Wrong | Undeclared) -> None:
     async with cluster.client() as client:
         for caller in (cluster.nodes[1].raft, cluster.nodes[2].raft, client, client.session()):
-            with pytest.raises(OutcomeUnknown) as raised:
+            with pytest.raises(ResultLost):
                 await caller.propose(entry)
-            assert raised.value.reason is ErrorReason.RESULT_DROPPED
     await cluster.converge()
     applied = 4 if isinstance(entry, Wrong) else 0
     assert [node.machine.wrong for node in cluster.running()] == [applied] * 3

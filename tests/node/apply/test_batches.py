@@ -18,8 +18,7 @@ from raftify import (
     RejectEntry,
     StateMachineError,
 )
-from raftify.errors import ApplyFailed, StorageError
-from raftify.errors.reasons import ErrorReason
+from raftify.errors import ApplyFailed, ResultLost, StorageError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import simulated, start_with
 
@@ -248,9 +247,8 @@ async def test_a_single_node_does_not_repeat_a_request_after_a_crash_behind_the_
         start_again(node)
 
         # The database has the effect, but the result was only in the memory of the node.
-        with pytest.raises(OutcomeUnknown) as raised:
+        with pytest.raises(ResultLost):
             await request
-        assert raised.value.reason is ErrorReason.RESULT_DROPPED
         assert await session.propose(Add(1)) == 6
 
 

@@ -102,6 +102,22 @@ async def test_an_idle_client_loses_its_response(cluster: Cluster) -> None:
     assert await seen(cluster) == [b"a", b"b"]
 
 
+@pytest.mark.parametrize("custom_transport", [False, True])
+@simulated(0, machine=Log, raft_config=FEW_HEARTBEATS)
+async def test_an_idle_client_does_not_wait_for_the_index_of_a_frozen_leader(
+    cluster: Cluster, custom_transport: bool
+) -> None:
+    cluster.has_custom_transport = custom_transport
+    leader, *_ = await cluster.start(3, first_leader=1)
+    client = cluster.client()
+    await client.propose(b"a")
+    await asyncio.sleep(30)
+    leader.freeze()
+    assert await client.propose(b"b") == b"2"
+    leader.resume()
+    assert await seen(cluster) == [b"a", b"b"]
+
+
 @simulated(machine=Log)
 async def test_a_lost_attempt_is_repeated_after_a_snapshot_and_a_restart(cluster: Cluster) -> None:
     """The members lose their results, but they read the tags from the kept log."""

@@ -12,7 +12,7 @@ from raftify.config import Config
 from raftify.core.ready import Ready
 from raftify.core.ready_queue import ReadyQueue
 from raftify.core.types import Entry, Message, MessageType, Role
-from raftify.errors import OutcomeUnknown, RaftifyError, StateMachineError
+from raftify.errors import RaftifyError, StateMachineError
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import (
     InvariantFailure,
@@ -259,8 +259,7 @@ def test_a_leader_steps_down_if_its_disk_is_stalled_or_it_is_frozen() -> None:
         call = asyncio.create_task(leader.raft.propose(b"x", timeout=30))
         await cluster.until(lambda: not leader.raft.is_leader(), timeout=30)
         leader.unstall()
-        with pytest.raises(OutcomeUnknown):
-            await call
+        assert await call == b"x:1"
         second = await cluster.leader()
         second.freeze()
         third = await cluster.leader()

@@ -159,15 +159,14 @@ async def test_a_forged_refusal_does_not_cause_a_second_write() -> None:
         assert await cluster.counts() == {"entry": 1}
 
 
-async def test_a_replay_repeats_a_write_unless_it_has_a_session() -> None:
-    """The threat model says so."""
+async def test_a_replay_repeats_no_write() -> None:
     async with cluster_of(1) as cluster, cluster.client() as client:
         eavesdropper = Eavesdropper(cluster)
         await client.propose(b"plain")
         await client.session().propose(b"in a session")
         for request, _ in eavesdropper.seen:
             await cluster.nodes[1].handle(request)
-        assert await cluster.counts() == {"plain": 2, "in a session": 1}
+        assert await cluster.counts() == {"plain": 1, "in a session": 1}
 
 
 @pytest.mark.parametrize("is_eager", [False, True] if sys.version_info >= (3, 12) else [False])
