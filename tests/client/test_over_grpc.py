@@ -8,9 +8,6 @@ import pytest
 
 from raftify.client import create_client
 from raftify.core.types import ConfChangeSingle, ConfChangeType
-from raftify.errors import (
-    OutcomeUnknown,
-)
 from raftify.peers import Peer
 from raftify.wire.records import decode_peers
 from tests.support.fake_cluster import served_cluster
@@ -31,13 +28,9 @@ async def test_the_failure_of_the_leader() -> None:
         await until(lambda: leader.calls.count("propose") > 1, PATIENCE)
         await cluster.transports[1].stop(grace=0.0)
         cluster.elect(2)
-        outcomes = await asyncio.gather(*under_way, return_exceptions=True)
-        unknown = [o for o in outcomes if isinstance(o, OutcomeUnknown)]
-        done = [o for o in outcomes if isinstance(o, bytes)]
-        assert len(unknown) + len(done) == 256
-        assert unknown
-        # Proposals that the old leader did not receive were sent to the new one, and none to both.
-        assert len(cluster.nodes[2].applied) == len(done)
+        assert await asyncio.gather(*under_way) == [b"applied %d" % i for i in range(256)]
+        # The new leader has got each one once, also those that the old leader has received.
+        assert sorted(map(int, cluster.nodes[2].applied)) == [*range(256)]
         assert await client.propose(b"after") == b"applied after"
 
 

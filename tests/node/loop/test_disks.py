@@ -9,7 +9,12 @@ import asyncio
 
 import pytest
 
-from raftify.errors import OutcomeUnknown, RaftifyError, StorageError, StorageFull
+from raftify.errors import (
+    LocalApplyPending,
+    RaftifyError,
+    StorageError,
+    StorageFull,
+)
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.report import RunningState
 from tests.support.simulation import simulated, tally
@@ -29,12 +34,14 @@ async def test_a_leader_with_a_stalled_disk_is_replaced(cluster: SimulatedCluste
     """Bug 58: it would continue to send heartbeats, but could not commit anything."""
     old = await cluster.leader()
     old.disk_latency = 1_000.0
-    lost = asyncio.create_task(old.raft.propose(b"hanging", timeout=20))
+    hanging = asyncio.create_task(old.raft.propose(b"hanging", timeout=20))
     others = [node for node in cluster.running() if node is not old]
     # One round until the first probes of the new cluster, and three for the comparison.
     await cluster.until(lambda: any(node.raft.is_leader() for node in others), 4.0)
-    with pytest.raises(OutcomeUnknown):
-        await lost
+    # The next leader gets the repetition, but the former one cannot apply it.
+    with pytest.raises(LocalApplyPending) as raised:
+        await hanging
+    assert raised.value.result == b"hanging:1"
     assert len(await write(others[0], "k")) == 50
     assert not old.raft.is_leader()
     old.crash()

@@ -182,8 +182,10 @@ def test_only_a_long_cut_breaks_a_connection(seconds: float, is_broken: bool) ->
         (node,) = await cluster.start(1)
         async with cluster.client(name="client") as client:
             await client.propose(b"opens the stream")
+            remote = client._endpoints.leader  # unlike the client, it repeats no proposal
+            assert remote is not None
             cluster.network.cut("client", node.name)
-            call = asyncio.ensure_future(client.propose(b"late"))
+            call = remote.propose(b"late", timeout=10)
             await asyncio.sleep(seconds)
             cluster.network.heal()
             (result,) = await asyncio.gather(call, return_exceptions=True)
@@ -247,8 +249,6 @@ def test_a_client_finds_the_leader_or_raises() -> None:
             assert await client.propose(b"x") == b"x:1"
             (await cluster.leader()).crash()
             # The client has not learned yet that its connection is dead.
-            with pytest.raises(OutcomeUnknown):
-                await client.propose(b"into the dead connection")
             assert await client.propose(b"y", timeout=30) == b"y:1"
             (await cluster.leader()).crash()
             with pytest.raises((NoLeader, OutcomeUnknown)):
