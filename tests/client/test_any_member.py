@@ -15,7 +15,7 @@ import pytest
 
 from raftify import Config, RaftServiceClient, TlsConfig, create_client
 from raftify.client.client import InternalClient
-from raftify.errors import NoLeader, OutcomeUnknown, PeerUnreachable, PermissionDenied
+from raftify.errors import NoLeader, PeerUnreachable, PermissionDenied
 from raftify.transport import connect
 from raftify.transport.connection import channel as channels
 from raftify.transport.interface import RemoteNode
@@ -138,8 +138,7 @@ async def test_an_existing_client_replaces_a_frozen_leader(tmp_path: Path) -> No
                 # The existing client is as fast. Both wait for the same election.
                 async with asyncio.timeout(1.5):
                     assert await read > 0
-                    with pytest.raises(OutcomeUnknown):
-                        await write
+                    assert await write == b"write:1"
                     assert await client.propose(b"after") == b"after:1"
             finally:
                 os.kill(leader.process.pid, signal.SIGCONT)
