@@ -18,6 +18,7 @@ request 3, which frees its *slot*.
 Invariants:
 
 - An entry with a context has no header. Release 0.4 gives one to all data with the prefix.
+- No session entry follows a stamp of `wire/tags.py`. So the first one ends all sessions.
 - The limits and the order of the removals are those of 0.3. With others, a replay would apply other
   requests than the members had.
 """

@@ -5,6 +5,8 @@ context of a heartbeat response with term 0. The core never sends such a message
 it out before the core sees it. `health/probes.py` explains the measurements.
 
 The context is `_HEADER`, followed by one `_LINK` for each link of the sender.
+
+The context of a vote has only the wall clock of the voter; see `node/shared/clock.py`.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from raftify.wire.report import LinkHealth, MemberHealth
 _HEADER: Final = Struct("<Q6d?d???qH")
 #: The id of the member at the other end, and the fields of `LinkHealth`.
 _LINK: Final = Struct("<Q3dI")
+_CLOCK: Final = Struct("<d")
 #: Stands for a `disk_seconds` of None.
 _UNKNOWN: Final = -1.0
 #: The largest valid time in seconds, about 3,000 years.
@@ -101,3 +104,15 @@ def decode_probe(message: Message) -> Probe:
         is_diverged,
     )
     return Probe(number, sent, wall_clock, echo, held, health)
+
+
+def encode_clock(wall_clock: float) -> bytes:
+    return _CLOCK.pack(wall_clock)
+
+
+def decode_clock(data: bytes) -> float:
+    """Return the Unix time in the context of a vote. Raises MalformedMessage."""
+    wall_clock: float = _CLOCK.unpack(data)[0] if len(data) == _CLOCK.size else math.nan
+    if not abs(wall_clock) <= _LIMIT:
+        raise MalformedMessage("a vote has an invalid time")
+    return wall_clock

@@ -1,8 +1,8 @@
 """The header of a snapshot file, which precedes the data of the state machine.
 
 It has the part of the replicated state that belongs to the framework, as a `SessionTable` of
-raft_service.proto: the release of the cluster, and the sessions of a log of release 0.3. A file
-with nothing of that kind has no header, unless its data begins like one.
+raft_service.proto: the release of the cluster, the last stamp, and the sessions of a log of release
+0.3. A file with nothing of that kind has no header, unless its data begins like one.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from raftify.formats.sessions import StoredSessions
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.records import Release, release_from_wire, release_to_wire
+from raftify.wire.tags import Stamp, decode_stamp, encode_stamp
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -27,9 +28,9 @@ HEADER_PREFIX: Final = b"\xc1raftify"
 _FILE_HEADER: Final = Struct("<8sQI")
 
 
-def encode_header(release: Release, sessions: StoredSessions) -> bytes:
+def encode_header(release: Release, sessions: StoredSessions, stamp: Stamp | None = None) -> bytes:
     """Return the beginning of a snapshot file. It is empty if there is nothing to store."""
-    wire = pb.SessionTable()
+    wire = pb.SessionTable(stamp=encode_stamp(stamp))
     ending = sessions.save(wire)
     if release != Release():
         wire.release.CopyFrom(release_to_wire(release))
@@ -37,12 +38,12 @@ def encode_header(release: Release, sessions: StoredSessions) -> bytes:
     return file_header(table) if table else b""
 
 
-def decode_header(table: bytes) -> tuple[Release, StoredSessions]:
+def decode_header(table: bytes) -> tuple[Release, StoredSessions, Stamp | None]:
     """Return the contents of the table that `split_snapshot` has returned."""
     wire = codec.parse(pb.SessionTable, table)
     sessions = StoredSessions()
     sessions.load(wire, codec.unknown_fields(wire))
-    return release_from_wire(wire.release), sessions
+    return release_from_wire(wire.release), sessions, decode_stamp(wire.stamp)
 
 
 def release_of(file: BinaryIO) -> Release:
