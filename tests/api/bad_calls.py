@@ -89,6 +89,7 @@ RAFT: Final[Table] = {
     },
     "propose_many": {"data": "payloads", "timeout": "timeout", "return_exceptions": "flag"},
     "query": {"data": "query", "stale": "flag", "timeout": "timeout"},
+    "wait_for": {"data": "awaited", "until": "until", "timeout": "timeout"},
     "read_index": _TIMED,
     "session": {},
     "initialize": {"members": "first_members", "timeout": "timeout"},
@@ -113,6 +114,7 @@ _ADMIN: Final[Table] = {
     "block_machines": {"names": "names", "unblock": "flag", "timeout": "timeout"},
     "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
     "make_snapshot": _TIMED,
+    "reset_time": _TIMED,
     "reject_failed_entry": {"index": "index", "force": "flag", "timeout": "timeout"},
 }
 NODE_ADMIN: Final[Table] = {
@@ -142,6 +144,7 @@ CLIENT: Final[Table] = {
     "propose": {"data": "payload", "timeout": "timeout"},
     "propose_many": {"data": "payloads", "timeout": "timeout", "return_exceptions": "flag"},
     "query": {"data": "query", "stale": "flag", "timeout": "timeout"},
+    "wait_for": {"data": "awaited", "until": "until", "timeout": "timeout"},
     "read_index": _TIMED,
     "session": {},
     "addresses": {},

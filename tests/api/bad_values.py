@@ -154,6 +154,8 @@ KINDS: Final[Mapping[str, Kind]] = {
     "tickets": Kind([], (None, 7, "ticket", [7], {}, Anything()), empty=([],)),
     "anything": Kind(None, ()),
     "callback": Kind(print, (None, 7, "start", [])),
+    "awaited": Kind(b"valid", (None, 7, "text", [b"x"], Anything())),
+    "until": Kind(lambda _: True, (None, 7, "done", [])),
     "stop": Kind(None, (7, "stop", [])),
     "caller": Kind(None, (7, "shop", ("shop", True))),
     "decoder": Kind(None, (7, "mine:Entry", [])),

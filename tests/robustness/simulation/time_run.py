@@ -85,10 +85,8 @@ class TimeRun:
             self.subscribe(self.feeds[0], clients[0].wait_for),
             self.subscribe(self.feeds[1], self.wait_on_node),
         )
-        began = cluster.now
         for _ in range(_FAULTS_IN_A_RUN):
             await self.inject_fault(wrong)
-        self.report.record_gaps(began, cluster.now, [each.ended for each in self.issues.values()])
         self.is_over = True
         await using
         events = await clients[0].query(EventsAfter(0))
@@ -101,7 +99,7 @@ class TimeRun:
         self.check_events(events)
         states = {node.machine.dump() for node in cluster.nodes.values()}
         require(len(states) == 1, "the members have different states")
-        self.report.operations.update(lease=len(self.leases), token=len(self.issues))
+        self.report.operations["ok"] = len(self.leases) + len(self.issues) + len(self.uses)
         await stop_all(cluster)
 
     # -- the users --------------------------------------------------------------------------
