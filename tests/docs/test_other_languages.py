@@ -11,6 +11,7 @@ import sysconfig
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ import pytest
 from examples.support.children import TOP
 from raftify import MemStorage, Raft, errors
 from raftify.transport.connection.rpc_errors import status_of, typed_error_in
-from raftify.wire.raft_service_pb2 import Empty, ProposeArgs
+from raftify.wire.raft_service_pb2 import Empty, ProposeArgs, QueryRequest, WaitForChangeRequest
 from raftify.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.ports import free_address
 
@@ -138,3 +139,18 @@ def test_the_table_has_the_statuses_of_the_errors() -> None:
     for kinds, status in rows:
         for kind in re.findall(r"\w+", kinds):
             assert status_of(getattr(errors, kind)("")).name == status
+
+
+@pytest.mark.real
+async def test_a_stub_waits_for_a_change_on_a_follower() -> None:
+    query = b'{"GetCount":{}}'
+    async with counters() as (_, _, _, second), grpc.aio.insecure_channel(second) as channel:
+        stub: Any = RaftServiceStub(channel)
+        result = (await stub.Query(QueryRequest(data=query))).result
+        hashes = [blake2b(result, digest_size=16).digest()]
+        request = WaitForChangeRequest(queries=[query], hashes=hashes, timeout_ms=2000)
+        assert not (await stub.WaitForChange(request)).positions
+        request.timeout_ms = 20_000
+        waiting = stub.WaitForChange(request)
+        await stub.Propose(ProposeArgs(msg=INCREMENT))
+        assert (await waiting).positions == [0]
