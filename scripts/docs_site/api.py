@@ -22,7 +22,7 @@ _PRIVATE_CONSTRUCTORS = {
     "SimulatedNode",
 }  # fmt: skip
 #: The places in which the overview's names are searched.
-_OWNERS = ("raftify.Raft.", "raftify.", "raftify.monitoring.", "")
+_OWNERS = ("raftify.Raft.", "raftify.", "raftify.monitoring.", "raftify.testing.", "")
 
 
 class Reference:
