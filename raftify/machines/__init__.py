@@ -8,6 +8,8 @@ They use only what a base class of a program could use. The files, in the order 
     dataclass_text.py       its text, for the digest
     sqlite.py               `SqliteStateMachine`, for a state on the disk
     sqlite_connection.py    a connection that refuses what could differ between members
+    sqlite_functions.py     its SQL functions for the time and for random values
+    sqlite_calls.py         the calls of functions in defaults, triggers and indexes
     sqlite_file.py          its database file, and the copies of that
     sqlite_text.py          its text, for the digest
 """

@@ -1,0 +1,272 @@
+"""The SQL functions that take the time and the random values from the cluster.
+
+Python cannot give SQLite another clock. So a connection gets replacements for these functions. A
+replacement puts the time in the place of 'now', and calls the original on a connection in memory:
+`date('now', '+1 day')` becomes `date('2030-01-01 00:00:00.000', '+1 day')`.
+
+Invariants:
+
+- Without the time of an entry, the writer refuses all of these calls. Release 0.3 has rejected such
+  an entry, and its replay must have the same effect.
+- 'now' never reaches an index, a generated column or a CHECK. SQLite would compute another key
+  later, and report a corruption. A replacement cannot see its caller. So `date('now')` is refused
+  everywhere while one of these uses `date`. SQLite itself keeps CURRENT_TIMESTAMP and `random()`
+  out of indexes and generated columns.
+- A refusal depends only on the entry and the schema, and not on what this process has cached.
+"""
+
+# ruff: noqa: S608 - SQL has no parameters for names
+
+from __future__ import annotations
+
+import sqlite3
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from datetime import datetime
+from functools import cache, lru_cache, partial
+from typing import Any, Final, NoReturn
+
+from raftify.entry_time import CURRENT_SOURCE
+from raftify.errors import ConfigError, StorageError
+from raftify.machines.sqlite_calls import Call, calls_of_writes
+from raftify.machines.sqlite_connection import Connection, storage_errors
+
+#: The functions that understand 'now', and the positions of the times among their arguments.
+_TIME_POSITIONS: Final = {
+    "date": (0,), "time": (0,), "datetime": (0,), "julianday": (0,), "unixepoch": (0,),
+    "strftime": (1,), "timediff": (0, 1),
+}  # fmt: skip
+#: The words for the present time. SQLite also reads a blob as a text.
+_NOW: Final = frozenset({"now", "subsec", "subsecond", b"now", b"subsec", b"subsecond"})
+_TEXT: Final = (str, bytes)
+#: The part of `_text_of` that each keyword returns.
+_KEYWORDS: Final = {
+    "current_timestamp": slice(19), "current_date": slice(10), "current_time": slice(11, 19),
+}  # fmt: skip
+#: 2048 is SQLITE_DETERMINISTIC. The two exceptions are reset before each entry.
+_VOLATILE_FUNCTIONS: Final = """
+SELECT name, narg FROM pragma_function_list WHERE builtin AND type = 's' AND NOT flags & 2048
+AND name NOT IN ('changes', 'last_insert_rowid')
+"""
+#: The statements for the tables and indexes. They include an index that is being filled.
+_DEFINITIONS: Final = """
+SELECT ifnull(group_concat(sql, char(0)), '') FROM sqlite_schema
+WHERE rootpage AND name NOT GLOB 'sqlite_*'
+"""
+_LARGEST_INTEGER: Final = 2**63 - 1
+
+_VOLATILE: Final = "{0}(), because it differs between members"
+_LOCAL: Final = "{0}() with 'localtime' or 'utc', because time zones differ between members"
+_NOW_IS_PURE: Final = (
+    "{0}() with 'now' while an index, a generated column or a CHECK uses {0}(). Write "
+    "CURRENT_TIMESTAMP in the place of 'now'"
+)
+_NO_ENTRY: Final = (
+    "{0}() without the time of an entry. Entries from before raftify 0.4 have none. In a test "
+    "without a node, use `with raftify.testing.FakeClock():`"
+)
+
+
+class EntryFunctions:
+    """Gives the writer `db` the values of the running entry, and refuses other volatile functions.
+
+    Args:
+        configure: adds the functions and collations of the program to a connection. The caller
+            must keep it.
+    """
+
+    def __init__(self, db: Connection, configure: Callable[[sqlite3.Connection], None]) -> None:
+        # The collector does not see the references of an SQL function, so a cycle would stay.
+        self._db: Any = weakref.proxy(db)
+        self._configure = weakref.proxy(configure)
+        self._plain = Connection(":memory:")
+        #: The statement of `_without_clock` for a function and its number of arguments.
+        self._statements: dict[tuple[str, int], str] = {}
+        #: The last result of `_pure_functions`, and the definitions that it belongs to.
+        self._pure: tuple[str, set[str]] = "", set()
+        #: `_pure_functions` has read the definitions since the last `forget_schema`.
+        self._knows_schema = False
+        replacements: dict[str, Callable[..., object]] = {
+            name: partial(_keyword, part, _entry_time) for name, part in _KEYWORDS.items()
+        }
+        replacements |= {"random": _random_integer, "randomblob": self._random_blob}
+        self._volatile = set[str]()
+        for name, count in self._plain.own(_VOLATILE_FUNCTIONS):
+            if name in replacements:
+                db.create_function(name, count, partial(self._of_entry, name, replacements[name]))
+            else:
+                db.create_function(name, count, partial(self._refuse, _VOLATILE, name))
+                self._volatile.add(name)
+        for name, count in _time_functions():
+            db.create_function(name, count, partial(self._time, name), deterministic=True)
+
+    def _refuse(self, reason: str, name: str, *_: object) -> NoReturn:
+        self._db.refusal = reason.format(name)
+        raise ValueError
+
+    def _of_entry(self, name: str, function: Callable[..., object], *arguments: object) -> Any:
+        if not CURRENT_SOURCE.get().has_entry():
+            self._refuse(_NO_ENTRY, name)
+        return function(*arguments)
+
+    def _random_blob(self, size: object) -> bytes:
+        [(count,)] = self._plain.own("SELECT max(ifnull(CAST(? AS INTEGER), 1), 1)", size)
+        if count > self._db.getlimit(sqlite3.SQLITE_LIMIT_LENGTH):
+            raise OverflowError  # SQLite reports "string or blob too big"
+        return CURRENT_SOURCE.get().random_bytes(count)
+
+    def _time(self, name: str, *arguments: object) -> Any:
+        values: Sequence[object] = arguments
+        reason = _LOCAL
+        if positions := _positions_of_now(name, arguments):
+            if not CURRENT_SOURCE.get().has_entry():
+                reason = _NO_ENTRY
+            elif name in self._pure_functions():
+                reason = _NOW_IS_PURE
+            else:
+                values = _with_time(name, arguments, positions, _entry_time())
+        try:
+            return self._without_clock(name, values)
+        except sqlite3.OperationalError:
+            self._refuse(reason, name)
+
+    def _without_clock(self, name: str, values: Sequence[object]) -> Any:
+        """Call the original in a generated column. SQLite refuses the clock and the zone there."""
+        count = len(values)
+        if (name, count) not in self._statements:
+            columns = [f"c{i}" for i in range(count)]
+            result = f"result AS ({name}({','.join(columns)}))"
+            self._plain.own(f"CREATE TABLE {name}{count} ({','.join(['id', *columns, result])})")
+            self._statements[name, count] = (
+                f"REPLACE INTO {name}{count} ({','.join(['rowid', *columns])}) "
+                f"VALUES (0{', ?' * count}) RETURNING result"
+            )
+        return self._plain.own(self._statements[name, count], *values)[0][0]
+
+    def _pure_functions(self) -> set[str]:
+        """Return the functions that an index, a generated column or a CHECK uses.
+
+        After a rollback, SQLite uses a `schema_version` again. So in a transaction with DDL, each
+        call compares the definitions. They are compiled in an empty database, because the writer
+        does not know a new index until it has filled it.
+        """
+        if self._knows_schema and not self._db.has_compiled_ddl:
+            return self._pure[1]
+        try:
+            with storage_errors(None):
+                [(definitions,)] = self._db.own(_DEFINITIONS)
+        except StorageError as error:
+            self._db.ending = error  # SQLite would report it as a mistake of the statement
+            raise
+        if definitions != self._pure[0]:
+            with closing(Connection(":memory:")) as empty:
+                self._configure(empty)
+                empty.own("PRAGMA foreign_keys = OFF")
+                for definition in definitions.split("\0"):
+                    empty.own(definition)
+                names = {call.name for call in calls_of_writes(empty) if call.is_pure}
+            self._pure = definitions, names
+        self._knows_schema = True
+        return self._pure[1]
+
+    def forget_schema(self) -> None:
+        """Call this between two transactions, if the tables or the indexes can have changed."""
+        self._knows_schema = False
+        self._db.guard()
+
+    def refused_writes(self) -> set[str]:
+        """Describe each call in a default, a trigger or a constraint that no entry can make."""
+        return {
+            f"a write to `{call.table}` calls {reason.format(call.name)}"
+            for call in calls_of_writes(self._db)
+            if (reason := self._reason_against(call))
+        }
+
+    def _reason_against(self, call: Call) -> str:
+        if call.name not in _TIME_POSITIONS:
+            return _VOLATILE if call.name in self._volatile else ""
+        times = _TIME_POSITIONS[call.name]
+        if any(text in ("localtime", "utc") and i > times[-1] for i, text in call.texts.items()):
+            return _LOCAL
+        has_now = not call.has_arguments or any(call.texts.get(i) in _NOW for i in times)
+        return _NOW_IS_PURE if has_now and call.name in self._pure_functions() else ""
+
+
+def use_time_of_reads(db: Connection) -> None:
+    """Give the reader `db` the time of the cluster. Its random values stay those of SQLite."""
+    reader: Any = weakref.proxy(db)
+    plain = Connection(":memory:")
+
+    def now() -> str:
+        if not reader.statement_time:
+            try:
+                reader.statement_time = _text_of(CURRENT_SOURCE.get().now())
+            except ConfigError:  # the program has kept the connection after its read
+                [(reader.statement_time,)] = plain.own("SELECT strftime('%Y-%m-%d %H:%M:%f')")
+        return str(reader.statement_time)
+
+    def time(name: str, *arguments: object) -> Any:
+        positions = _positions_of_now(name, arguments)
+        values = _with_time(name, arguments, positions, now()) if positions else arguments
+        return sqlite3.Cursor(plain).execute(_select(name, len(values)), values).fetchone()[0]
+
+    db.own("PRAGMA trusted_schema = ON")  # otherwise a view could not call a replacement
+    for name, part in _KEYWORDS.items():
+        db.create_function(name, 0, partial(_keyword, part, now), deterministic=True)
+    for name, count in _time_functions():
+        db.create_function(name, count, partial(time, name), deterministic=True)
+
+
+@cache
+def _time_functions() -> list[tuple[str, int]]:
+    """Return those that this version of SQLite has, each with its number of arguments."""
+    with closing(Connection(":memory:")) as db:
+        functions = db.own("SELECT name, narg FROM pragma_function_list")
+    return [(name, count) for name, count in functions if name in _TIME_POSITIONS]
+
+
+@cache
+def _select(name: str, count: int) -> str:
+    return f"SELECT {name}({','.join('?' * count)})"
+
+
+def _positions_of_now(name: str, values: Sequence[object]) -> list[int]:
+    """Return the positions that mean the present time. A missing time does, as in `date()`."""
+    positions = []
+    for i in _TIME_POSITIONS[name]:
+        value = values[i] if i < len(values) else "now"
+        if isinstance(value, _TEXT) and value.lower() in _NOW and i <= len(values):
+            positions.append(i)
+    return positions
+
+
+def _with_time(name: str, values: Sequence[Any], positions: list[int], time: str) -> list[object]:
+    """Return `values` with `time` at `positions`. A replaced 'subsec' becomes a modifier."""
+    result = [*values]
+    for i in positions:
+        is_modifier = i < len(values) and len(values[i]) > len("now") and name != "timediff"
+        result[i : i + 1] = [time, values[i]] if is_modifier else [time]
+    return result
+
+
+@lru_cache(maxsize=1)
+def _text_of(time: datetime) -> str:
+    """Return `time` with the milliseconds of SQLite.
+
+    A fourth digit follows, because SQLite 3.40 rounds down, and would read "01.001" as 1.000 s.
+    """
+    return time.replace(tzinfo=None).isoformat(" ", "milliseconds") + "1"
+
+
+def _entry_time() -> str:
+    return _text_of(CURRENT_SOURCE.get().now())
+
+
+def _keyword(part: slice, now: Callable[[], str]) -> str:
+    return now()[part]
+
+
+def _random_integer() -> int:
+    """As in SQLite, the lowest integer is left out, because its `abs` would overflow."""
+    return max(int.from_bytes(CURRENT_SOURCE.get().random_bytes(8), signed=True), -_LARGEST_INTEGER)
