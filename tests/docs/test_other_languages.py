@@ -145,7 +145,7 @@ def test_the_table_has_the_statuses_of_the_errors() -> None:
 async def test_a_stub_waits_for_a_change_on_a_follower() -> None:
     query = b'{"GetCount":{}}'
     async with counters() as (_, _, _, second), grpc.aio.insecure_channel(second) as channel:
-        stub: Any = RaftServiceStub(channel)
+        stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
         result = (await stub.Query(QueryRequest(data=query))).result
         hashes = [blake2b(result, digest_size=16).digest()]
         request = WaitForChangeRequest(queries=[query], hashes=hashes, timeout_ms=2000)
