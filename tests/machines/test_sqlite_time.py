@@ -314,12 +314,10 @@ NEVER_WORKS = [
 ]
 
 
-@pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize("script", NEVER_WORKS)
-def test_a_test_refuses_such_a_schema_or_step(script: str) -> None:
+def test_no_cluster_may_begin_with_such_a_schema_or_step(script: str) -> None:
     for kind in (release(script), release(Sql.schema, script)):
-        with pytest.raises(ConfigError, match="`u`"):
-            kind().run("SELECT 1")
+        assert "`u`" in kind().first_state_problem()
 
 
 def test_the_suite_refuses_such_a_schema() -> None:
@@ -330,17 +328,13 @@ def test_the_suite_refuses_such_a_schema() -> None:
         def entries(self) -> list[bytes]:
             return [b"x"]
 
-    with pytest.raises(ConfigError, match="`u`"):
-        Suite().test_apply_is_deterministic()
+    with pytest.raises(AssertionError, match="`u`"):
+        Suite().test_a_cluster_can_begin_with_the_first_state()
 
 
-def test_a_node_only_warns_of_such_a_schema(caplog: pytest.LogCaptureFixture) -> None:
-    """It can be a new member of a cluster whose entries always give that column a value."""
+def test_an_existing_cluster_can_use_such_a_schema() -> None:
+    """Its entries may always give that column a value."""
     machine = release(LOCAL_DEFAULT)()
-    machine.applied_index()
-    assert [(each.levelname, "`u`" in each.message) for each in caplog.records] == [
-        ("WARNING", True)
-    ]
     with FakeClock():
         machine.run("INSERT INTO u VALUES (1, 1)")
         with pytest.raises(RejectEntry):
