@@ -25,7 +25,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from datetime import datetime
 from functools import cache, lru_cache, partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from raftify.entry_time import CURRENT_SOURCE
 from raftify.errors import ConfigError, StorageError
@@ -66,6 +66,16 @@ _NO_ENTRY: Final = (
     "{0}() without the time of an entry. Entries from before raftify 0.4 have none. In a test "
     "without a node, use `with raftify.testing.FakeClock():`"
 )
+
+
+class RefusedWrite(NamedTuple):
+    """A table, and the call that rejects a write to it, with the reason."""
+
+    table: str
+    call: str
+
+    def __str__(self) -> str:
+        return f"a write to `{self.table}` calls {self.call}"
 
 
 class EntryFunctions:
@@ -175,10 +185,10 @@ class EntryFunctions:
         self._knows_schema = False
         self._db.guard()
 
-    def refused_writes(self) -> set[str]:
-        """Describe each call in a default, a trigger or a constraint that no entry can make."""
+    def refused_writes(self) -> set[RefusedWrite]:
+        """Return each call in a default, a trigger or a constraint that no entry can make."""
         return {
-            f"a write to `{call.table}` calls {reason.format(call.name)}"
+            RefusedWrite(call.table, reason.format(call.name))
             for call in calls_of_writes(self._db)
             if (reason := self._reason_against(call))
         }
@@ -208,10 +218,10 @@ def use_time_of_reads(db: Connection) -> None:
 
     def time(name: str, *arguments: object) -> Any:
         positions = _positions_of_now(name, arguments)
-        values = _with_time(name, arguments, positions, now()) if positions else arguments
+        # Like 'now', a time with a zone is not changed by the modifier 'utc'.
+        values = _with_time(name, arguments, positions, f"{now()}Z") if positions else arguments
         return sqlite3.Cursor(plain).execute(_select(name, len(values)), values).fetchone()[0]
 
-    db.own("PRAGMA trusted_schema = ON")  # otherwise a view could not call a replacement
     for name, part in _KEYWORDS.items():
         db.create_function(name, 0, partial(_keyword, part, now), deterministic=True)
     for name, count in _time_functions():

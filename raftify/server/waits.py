@@ -55,6 +55,8 @@ class NodeWaits:
 
     async def wait_for_change(self, known: Sequence[KnownResponse], *, timeout: float) -> list[int]:
         """See `NodeApi.wait_for_change`."""
+        if not known:
+            return []
         waiter = self._clients.enter(known)
         try:
             await asyncio.wait([waiter.future], timeout=timeout / 2)

@@ -38,6 +38,8 @@ def without(method: Signature, names: set[str]) -> Signature:
 )
 def test_a_call_of_both_classes_has_one_signature(kinds: tuple[type, type], name: str) -> None:
     node, client = (signature(getattr(kind, name)) for kind in kinds)
+    if name == "wait_for":  # only a node also takes a function as `data`
+        node, client = without(node, {"data"}), without(client, {"data"})
     shared = without(node, ONLY_ON_NODE.get(name, set()))
     assert shared == without(client, ONLY_ON_CLIENT.get(name, set()))
 

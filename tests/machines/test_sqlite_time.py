@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
+from time import tzset
 from typing import Any
 
 import pytest
@@ -357,6 +358,7 @@ def test_only_a_migration_with_a_time_refuses_such_a_step(tmp_path: Path, script
     ("script", "steps"),
     [
         (LOCAL_DEFAULT, ["ALTER TABLE u ADD b"]),
+        (LOCAL_DEFAULT, ["ALTER TABLE u RENAME TO renamed"]),
         (LOCAL_DEFAULT, [f"DROP TABLE u; {LOCAL_DEFAULT}"]),
         (Sql.schema, [LOCAL_DEFAULT, "ALTER TABLE u DROP at"]),
     ],
@@ -426,3 +428,37 @@ def test_another_failure_of_a_step_keeps_its_error(tmp_path: Path) -> None:
     assert kind(database_of(Sql, tmp_path)).applied_index() == 1
     with pytest.raises(sqlite3.OperationalError, match="syntax"):
         kind().applied_index()
+
+
+# -- settings of the machine and of the program ---------------------------------------------
+
+
+class Distrusting(SqliteStateMachine):
+    schema = """CREATE TABLE t (at DEFAULT CURRENT_TIMESTAMP);
+    CREATE VIEW days AS SELECT date(at) FROM t"""
+
+    def configure(self, db: sqlite3.Connection) -> None:
+        db.execute("PRAGMA trusted_schema = OFF")
+
+    def apply(self, data: bytes) -> bytes:
+        self.db.execute("INSERT INTO t DEFAULT VALUES")
+        return b""
+
+
+@pytest.mark.usefixtures("clock")
+def test_defaults_and_views_work_without_a_trusted_schema() -> None:
+    machine = Distrusting()
+    machine.apply(b"")
+    assert machine.db.execute("SELECT * FROM days").fetchall() == [(STAMP[:10],)]
+
+
+@pytest.mark.usefixtures("clock")
+def test_a_read_does_not_convert_now_to_utc_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("TZ", "KST-9")
+            tzset()
+            select = "SELECT datetime('now', 'utc'), time('now', 'localtime')"
+            assert Distrusting().db.execute(select).fetchall() == [(STAMP, "12:04:01")]
+    finally:
+        tzset()

@@ -126,6 +126,7 @@ async def test_an_io_error_during_a_call_stops_the_node_with_this_error(
     await cluster.until(lambda: node.raft.metrics().last_index > before)
     cluster.network.isolate(node.name)
     await writing
+    await asyncio.sleep(0.05)  # its disk can be slower than that of the other follower
     node.crash()
     node.storage.open().close()  # the entries of the tail file would be cached
     # After the restart, only the last entries are cached in memory, and not the last committed one.
