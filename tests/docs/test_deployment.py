@@ -149,7 +149,7 @@ async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signa
         node.send_signal(number)
         output, _ = await node.communicate()
     assert b"Traceback" not in output
-    assert node.returncode == 0
+    assert node.returncode == (0 if number == signal.SIGINT else -number)
 
 
 def guide_node(
