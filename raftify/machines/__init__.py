@@ -6,12 +6,16 @@ They use only what a base class of a program could use. The files, in the order 
     dataclass_classes.py    the classes of such a state, and the parts of each value
     dataclass_snapshot.py   its snapshot
     dataclass_text.py       its text, for the digest
+    dataclass_sample.py     the part of it that the members compare next
+    dataclass_copy.py       copies the result of a read
+    changes.py              finds out whether a call has changed the fields or other attributes
     sqlite.py               `SqliteStateMachine`, for a state on the disk
     sqlite_connection.py    a connection that refuses what could differ between members
     sqlite_functions.py     its SQL functions for the time and for random values
     sqlite_calls.py         the calls of functions in defaults, triggers and indexes
     sqlite_file.py          its database file, and the copies of that
     sqlite_text.py          its text, for the digest
+    sqlite_sample.py        the rows that the members compare next
 """
 
 from __future__ import annotations

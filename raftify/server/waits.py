@@ -32,7 +32,8 @@ class NodeWaits:
         machine = self._machine = runner.state_machine
         self._state = context.state
         self._raw = context.raw
-        self._query = query_in_bytes(machine)
+        self._query = query_in_bytes(machine, runner.checks.checked_query())
+        self._checks = runner.checks
         self._is_query_async = iscoroutinefunction(machine.query)
         self._functions: Waits[Any] = Waits(
             context, runner, call, on_loop=iscoroutinefunction(machine.apply)
@@ -67,8 +68,12 @@ class NodeWaits:
     async def _is_accepted(
         self, function: Callable[[Any], object], until: Callable[[Any], object]
     ) -> object:
-        result = function(self._machine)
-        return until(await result if isawaitable(result) else result)
+        with self._checks.reading(function):
+            result = function(self._machine)
+            if isawaitable(result):
+                result = await result
+        with self._checks.reading(until):
+            return until(result)
 
     async def _has_changed(self, known: KnownResponse) -> bool:
         response = self._query(known[0])

@@ -8,10 +8,13 @@ to entry 7. Each of their responses has the `Report` of its sender.
 
 A former leader reports its term only when its last batch has ended. If it left before, a failed
 entry of that term would pause the cluster. So a planned stop and a removal wait for that report.
+After a transfer, the new leader also waits a moment for it. It checks an inherited entry only with
+that report, so the calls behind a refused one would otherwise escape their checks.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
@@ -27,7 +30,10 @@ from raftify.node.shared.context import NodeContext
 _APPEND: Final = MessageType.APPEND
 _HEARTBEAT: Final = MessageType.HEARTBEAT
 _VOTE: Final = MessageType.REQUEST_VOTE_RESPONSE
+_TRANSFER: Final = MessageType.TIMEOUT_NOW
 _RESPONSES: Final = frozenset({MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE})
+#: The share of an election timeout for which a new leader waits for the report after a transfer.
+_REPORT_WAIT: Final = 0.1
 
 
 class ApprovalExchange:
@@ -44,6 +50,8 @@ class ApprovalExchange:
         self._approvals = applier.condition.approvals
         self._notes = notes
         self._mixed = mixed
+        #: The term whose leader has last transferred its role to this node.
+        self._transferred_term: int | None = None
 
     def on_message(self, message: Message) -> None:
         """Record what a message says about approvals. It is true also if its term is old."""
@@ -53,6 +61,8 @@ class ApprovalExchange:
                 self._state.notify()
         elif message.msg_type is _VOTE:
             self.advance()  # it can begin a term as the leader, which the next message ends
+        elif message.msg_type is _TRANSFER:
+            self._transferred_term = message.term
         else:
             self._approvals.on_approval(message.approved)
 
@@ -87,13 +97,22 @@ class ApprovalExchange:
         led_term = approvals.led_term
         has_role = raw.role is Role.LEADER
         was_deciding = approvals.is_deciding and led_term == term
-        is_leader = has_role and (was_deciding or raw.match_term(processed, term))
+        is_leader = has_role and (was_deciding or self._can_begin(term, processed))
         approvals.on_progress(term, processed, is_leader=is_leader, was_elected=has_role)
         if approvals.led_term != led_term:
             self._notes.on_term()
         committed = raw.committed
         state.applicable = committed if has_role else min(committed, approvals.approved)
         self._applier.apply_up_to(approvals.limit)
+
+    def _can_begin(self, term: int, processed: int) -> bool:
+        """Return True if the leader of `term` may begin to apply entries that are not approved."""
+        if not self._raw.match_term(processed, term):
+            return False
+        if self._transferred_term != term - 1 or self._approvals.is_closed(term - 1):
+            return True
+        waited = asyncio.get_running_loop().time() - self._context.activity.leader_since
+        return waited > _REPORT_WAIT * self._context.config.election_timeout
 
     async def wait_for_reports(self, timeout: float) -> None:
         """Wait until this leader could reject each inherited entry. Ignore a failure."""
