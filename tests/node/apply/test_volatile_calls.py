@@ -1,0 +1,193 @@
+"""A check refuses the clock, chance and `set.pop` of the program, and nothing else."""
+
+import asyncio
+import cProfile
+import io
+import logging
+import random
+import secrets
+import sys
+import threading
+import time
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime
+from time import time as imported_time
+
+import pytest
+
+import raftify
+from raftify import DataclassStateMachine, RejectEntry
+from raftify.errors.tracebacks import place_of
+from raftify.node.apply.checks import CallChecks
+from raftify.node.apply.volatile import CheckFailed
+from raftify.testing import FakeClock
+
+
+@dataclass
+class Plain(DataclassStateMachine):
+    def apply(self, line):
+        return line(self)
+
+
+@dataclass
+class Waiting(DataclassStateMachine):
+    async def apply(self, line):
+        await asyncio.sleep(0)
+        return line(self)
+
+
+@dataclass
+class Stamped:
+    created: float = field(default_factory=time.time)
+
+
+class OwnFormatter(logging.Formatter):
+    def format(self, record):
+        return f"{datetime.now(UTC)} {uuid.uuid4()}"
+
+
+class Garbage:
+    def __del__(self):
+        time.time()
+
+
+def log(_):
+    handler = logging.StreamHandler(io.StringIO())
+    handler.setFormatter(OwnFormatter())
+    handler.handle(logging.makeLogRecord({}))
+
+
+def swallow(_):
+    with suppress(Exception):
+        time.time()
+
+
+def convert(_):
+    try:
+        uuid.uuid4()
+    except ValueError as error:
+        raise RejectEntry("invalid") from error
+
+
+def local(_):
+    with raftify.not_replicated():
+        time.time()
+
+
+CLOCK, CHANCE = "self.now", "self.random"
+REFUSED = {
+    "time": (lambda _: time.time(), CLOCK),
+    "imported time": (lambda _: imported_time(), CLOCK),
+    "monotonic": (lambda _: time.monotonic(), CLOCK),
+    "now": (lambda _: datetime.now(UTC), CLOCK),
+    "today": (lambda _: date.today(), CLOCK),  # noqa: DTZ011
+    "default of a field": (lambda _: Stamped(), CLOCK),
+    "caught": (swallow, CLOCK),
+    "after a local block": (lambda machine: (local(machine), time.time()), CLOCK),
+    "uuid4": (lambda _: uuid.uuid4(), CHANCE),
+    "converted": (convert, CHANCE),
+    "random": (lambda _: random.random(), CHANCE),
+    "shuffle": (lambda _: random.shuffle([1, 2, 3]), CHANCE),
+    "token": (lambda _: secrets.token_hex(), CHANCE),
+    "pop": (lambda _: {"a", "b"}.pop(), "`min`"),
+}
+ALLOWED = {
+    "logging": log,
+    "perf_counter": lambda _: time.perf_counter(),
+    "seed": lambda _: random.Random(7).choice("ab"),
+    "uuid5": lambda _: uuid.uuid5(uuid.NAMESPACE_DNS, "a"),
+    "wait": lambda _: threading.Event().wait(0.001),
+    "only item": lambda _: {"a"}.pop(),
+    "list": lambda _: ["a", "b"].pop(),
+    "finalizer": lambda _: bool(Garbage()),
+    "local block": local,
+    "own values": lambda machine: (machine.now, machine.random.choice("ab"), machine.uuid4()),
+}
+machines = pytest.mark.parametrize("kind", [Plain, Waiting])
+
+
+async def run(checks, line):
+    with FakeClock():
+        result = checks.apply(line)
+        return await result if asyncio.iscoroutine(result) else result
+
+
+@machines
+@pytest.mark.parametrize("name", REFUSED)
+async def test_a_volatile_call_is_refused_with_its_line_and_advice(kind, name):
+    line, advice = REFUSED[name]
+    with pytest.raises(CheckFailed, match=advice) as failure:
+        await run(CallChecks(kind()), line)
+    assert place_of(failure.value).startswith("test_volatile_calls.py:")
+    assert failure.value.has_changed_state == (name == "caught")
+    assert sys.getprofile() is None
+
+
+@machines
+@pytest.mark.parametrize("name", ALLOWED)
+async def test_harmless_code_passes(kind, name):
+    assert await run(CallChecks(kind()), lambda machine: (ALLOWED[name](machine), 7)[1]) == 7
+
+
+async def test_another_task_is_not_watched_while_apply_waits():
+    seen = []
+    asyncio.get_running_loop().call_soon(lambda: seen.append(sys.getprofile()))
+    assert await run(CallChecks(Waiting()), lambda _: sys.getprofile()) is not None
+    assert seen == [None]
+
+
+async def test_a_cancellation_reaches_a_watched_coroutine():
+    class Endless(Plain):
+        async def apply(self, seen):
+            try:
+                await asyncio.Event().wait()
+            finally:
+                seen.append("ended")
+
+    seen = []
+    task = asyncio.create_task(CallChecks(Endless()).apply(seen))
+    await asyncio.sleep(0)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert seen == ["ended"]
+
+
+def test_a_profiler_keeps_its_results():
+    with cProfile.Profile() as profile:
+        CallChecks(Plain()).apply(local)
+    assert [each.callcount for each in profile.getstats() if each.code is local.__code__] == [1]
+
+
+def test_a_long_call_is_watched_only_at_its_beginning():
+    def long(_):
+        first = sys.getprofile()
+        for number in range(150_000):
+            abs(number)
+        return first is None, sys.getprofile() is None
+
+    assert CallChecks(Plain()).apply(long) == (False, True)
+
+
+def test_the_first_entries_of_each_class_are_watched_and_later_ones_ever_more_rarely():
+    @dataclass
+    class Probe(DataclassStateMachine):
+        def apply(self, entry):
+            if entry == "bad":
+                time.time()
+            return sys.getprofile() is not None
+
+    checks = CallChecks(Probe(), time.perf_counter, checks_all=False)
+    watched = [checks.apply("good") for _ in range(41_000)]
+    assert all(watched[:1000])
+    assert 100 < sum(watched[21_000:]) < sum(watched[1000:21_000]) < 400
+    assert checks.apply(b"another class")
+    outcomes = []
+    for _ in range(1000):
+        try:
+            outcomes.append(checks.apply("bad"))
+        except CheckFailed:
+            outcomes.append("refused")
+    assert set(outcomes[300:]) == {"refused"}
