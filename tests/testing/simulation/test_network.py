@@ -270,7 +270,9 @@ def test_a_snapshot_is_transferred_in_chunks_despite_faults(
         follower.crash()
         for number in range(200):
             await leader.raft.propose(f"entry-{number}".encode())
-        await leader.raft.admin.make_snapshot()
+        for node in cluster.running():  # the faults can move the leadership
+            await node.applied(leader.runtime.state.applied)
+            await node.raft.admin.make_snapshot()
         await asyncio.sleep(2)  # until then, the queue for the absent node keeps the entries
         cluster.network.set_conditions(LinkConditions(loss=0.02, corrupt=0.1))
         follower.start()
