@@ -1,0 +1,234 @@
+"""StateParts: divides a state of dataclasses into parts, each of which is quick to read.
+
+A value is *small* if its text is short. Otherwise it is *large*, and each of its items is reached
+by a *step*: the name of a field, a key of a dict or a set, or a position in a sequence. The items
+of a long string are its pieces.
+
+The *outline* of a small value is its text. A large collection has only its type and its length, and
+a large dataclass has that for each large field. Example: with 5,000 accounts, the outline of a bank
+is `(accounts=dict5000,fee=2)`. The steps "accounts" and "ann" lead to `Account(cents=5)`. The
+outlines of all parts together contain the whole state, except the order of a large `OrderedDict`.
+
+Invariants:
+
+- The cost of an outline does not depend on the size of the value.
+- An outline does not depend on the order of a dict or a set, or on the sharing of objects. It omits
+  each field that has its default, so a release that adds such a field keeps all outlines.
+- Members with different releases of raftify compare outlines, so they must not change.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
+from enum import Enum
+from hashlib import blake2b
+from itertools import islice
+from typing import Any, Final
+
+from raftify.machines.dataclass_classes import (
+    COLLECTIONS,
+    CONVERSIONS,
+    INT_LIMIT,
+    PLAIN,
+    StateClasses,
+    constant_defaults,
+)
+from raftify.machines.dataclass_text import StateText
+
+#: The result of a step that leads to no item.
+MISSING: Final = object()
+#: A value with more items, or with a longer text, is large.
+_MAX_ITEMS: Final = 100
+_MAX_TEXT: Final = 1_000
+#: The text of a longer string is its hash.
+_SHORT_STRING: Final = 200
+_PIECE: Final = 16_384
+#: These take about as long as the text of one number, which is the unit of `StateParts.work`.
+_HASHED_CHARACTERS: Final = 200
+_SKIPPED_KEYS: Final = 100
+_SKIPPED_IN_DEQUE: Final = 2_000
+_UNORDERED: Final = frozenset({set, frozenset, dict, Counter})
+_CONVERSIONS_BY_NAME: Final = {kind.__name__: each for kind, each in CONVERSIONS.items()}
+
+
+class _Large(Exception):
+    """The value, or a value in it, is large."""
+
+
+class StateParts:
+    """Reads the parts of a state.
+
+    Attributes:
+        work: an estimate of the time of all calls so far. Only the leader's choice depends on it.
+    """
+
+    def __init__(self, classes: StateClasses) -> None:
+        self._classes = classes
+        self._simple = StateText(classes)
+        #: For each class and field: the constant default, and its text if it is small.
+        self._defaults: dict[type, dict[str, tuple[object, str | None]]] = {}
+        self.work = 0
+
+    # -- texts ------------------------------------------------------------------------------
+
+    def outline(self, value: Any) -> tuple[str, bool]:
+        """Return the outline of `value`, and whether the value is large."""
+        if value is MISSING:
+            return "missing", False
+        if type(value) not in self._classes.fields:
+            text = self._text_if_small(value)
+            return text or self._summary(value), text is None
+        fields = [*self._fields(value)]
+        texts = [f"{name}={text or self._summary(part)}" for name, part, text in fields]
+        return self._record(value, texts), any(text is None for _, _, text in fields)
+
+    def _summary(self, large: Any) -> str:
+        name = self._classes.names[type(large)]
+        return name if type(large) in self._classes.fields else f"{name}{len(large)}"
+
+    def _record(self, value: object, texts: list[str]) -> str:
+        return f"{self._classes.names[type(value)]}({','.join(sorted(texts))})"
+
+    def _text_if_small(self, value: object) -> str | None:
+        try:
+            return self._text(value)
+        except _Large:
+            return None
+
+    def _text(self, value: Any) -> str:
+        """Return the complete text of `value`, or raise _Large."""
+        self.work += 1
+        kind = type(value)
+        if (kind is str or kind is bytes) and len(value) > _SHORT_STRING:
+            if len(value) > _PIECE:
+                raise _Large
+            self.work += len(value) // _HASHED_CHARACTERS
+            data = value.encode(errors="surrogatepass") if kind is str else value
+            return f"{kind.__name__}#{blake2b(data, digest_size=16).hexdigest()}"
+        if kind in PLAIN or (kind is int and abs(value) < INT_LIMIT):
+            return ascii(value)
+        if kind in self._classes.fields:
+            return self._record(value, _limited(self._texts_of_fields(value)))
+        if kind not in COLLECTIONS:
+            self.work += 4  # such as a time, whose conversion takes longer
+            return self._simple.of(value)
+        if len(value) > _MAX_ITEMS:
+            raise _Large
+        texts = _limited(map(self._text, value.items() if isinstance(value, dict) else value))
+        return f"{kind.__name__}({','.join(sorted(texts) if kind in _UNORDERED else texts)})"
+
+    def _texts_of_fields(self, record: object) -> Iterator[str]:
+        for name, _, text in self._fields(record):
+            if text is None:
+                raise _Large
+            yield f"{name}={text}"
+
+    def _fields(self, record: object) -> Iterator[tuple[str, Any, str | None]]:
+        """Yield the fields that do not have their defaults: name, value, and text if small."""
+        kind = type(record)
+        if kind not in self._defaults:
+            values = {name: create() for name, create in constant_defaults(kind).items()}
+            self._defaults[kind] = {n: (v, self._text_if_small(v)) for n, v in values.items()}
+        defaults = self._defaults[kind]
+        self.work += 3
+        for name, part in zip(self._classes.fields[kind], self._classes.parts(record), strict=True):
+            text = self._text_if_small(part)
+            default, default_text = defaults.get(name, (MISSING, ""))
+            if text != default_text or (text is None and part != default):
+                yield name, part, text
+
+    # -- steps ------------------------------------------------------------------------------
+
+    def count(self, value: Any) -> int:
+        """Return the number of steps from `value`. Only the large fields of a dataclass count."""
+        if type(value) in self._classes.fields:
+            return len(self._large_fields(value))
+        if type(value) in (str, bytes):
+            return -(-len(value) // _PIECE)
+        return len(value) if type(value) in COLLECTIONS else 0
+
+    def _large_fields(self, record: object) -> list[str]:
+        return [name for name, _, text in self._fields(record) if text is None]
+
+    def last_steps(self, value: Any, stop: int, limit: int) -> Sequence[Any]:
+        """Return up to `limit` steps from `value`, which are the last ones before position `stop`.
+
+        Python can reach a position in a dict or a set only by skipping keys. That is the only cost
+        that grows with the state, so a caller should ask for many steps at once.
+        """
+        count = self.count(value)
+        stop = min(stop, count)
+        start = max(stop - limit, 0)
+        if type(value) in self._classes.fields:
+            return self._large_fields(value)[start:stop]
+        if not isinstance(value, dict | set | frozenset):
+            return range(start, stop)
+        # The own iterator of an OrderedDict looks up each key.
+        keys: Any = dict.keys(value) if isinstance(value, dict) else value
+        if isinstance(value, dict) and count - start < stop:
+            self.work += (count - start) // _SKIPPED_KEYS
+            return [*islice(reversed(keys), count - stop, count - start)][::-1]
+        self.work += stop // _SKIPPED_KEYS
+        return [*islice(keys, start, stop)]
+
+    def item(self, value: Any, step: Any) -> Any:
+        """Return the item of `value` to which `step` leads, or MISSING."""
+        kind = type(value)
+        if kind in self._classes.fields:
+            return getattr(value, step) if step in self._classes.fields[kind] else MISSING
+        if kind in COLLECTIONS and isinstance(value, dict):
+            return value.get(step, MISSING)
+        if kind is set or kind is frozenset:
+            return True if step in value else MISSING
+        if type(step) is not int or not 0 <= step < self.count(value):
+            return MISSING
+        if kind is str or kind is bytes:
+            return value[step * _PIECE : (step + 1) * _PIECE]
+        if kind is deque:
+            self.work += min(step, len(value) - step) // _SKIPPED_IN_DEQUE
+        return value[step]
+
+    def encode_step(self, step: Any) -> Any:
+        """Return `step` as a value for JSON, for example `["tuple", "ann", 7]`."""
+        kind = type(step)
+        if kind in PLAIN or (kind is int and abs(step) < INT_LIMIT):
+            return step
+        self.work += 4
+        parts = [*map(self.encode_step, self._classes.parts(step))]
+        if kind in self._classes.fields:
+            parts = [dict(zip(self._classes.fields[kind], parts, strict=True))]
+        return [self._classes.names[kind], *parts]
+
+    def decode_step(self, encoded: Any) -> Any:
+        """Reverse `encode_step` of any release. Raise an exception if a class or a field lacks."""
+        if type(encoded) is not list:
+            return encoded
+        name, *parts = encoded
+        if name in _CONVERSIONS_BY_NAME:
+            return _CONVERSIONS_BY_NAME[name].join([*map(self.decode_step, parts)])
+        kinds = [kind for kind in self._classes.fields if self._classes.names[kind] == name]
+        if not kinds:
+            raise ValueError(f"the sample has a key of the class {name}, which this release lacks")
+        kind, written = kinds[0], parts[0]
+        if issubclass(kind, Enum):
+            return kind[written["name"]]
+        key: object = object.__new__(kind)
+        for field in self._classes.fields[kind]:
+            if field in written:
+                object.__setattr__(key, field, self.decode_step(written[field]))
+            else:
+                object.__setattr__(key, field, constant_defaults(kind)[field]())
+        return key
+
+
+def _limited(texts: Iterator[str]) -> list[str]:
+    """Return all texts, or raise _Large as soon as they are too long together."""
+    found = []
+    length = 0
+    for text in texts:
+        found.append(text)
+        length += len(text)
+        if length > _MAX_TEXT:
+            raise _Large
+    return found
