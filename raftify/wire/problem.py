@@ -38,8 +38,8 @@ class ProblemKind(StrEnum):
     METHOD = "method"
     #: `apply` has raised an exception or, with the name "migrate", the switch of a release has.
     FAILED_ENTRY = "failed entry"
-    #: The state differs from the leader's. With a name, it differs from the node's own earlier
-    #: state.
+    #: The state differs from the leader's. With the name "start" or "undo", it differs from the
+    #: node's own earlier state. With "agreement", several members differ in the same way.
     DIGEST = "digest"
     #: A member has another release than the cluster, and the switch waits for other members.
     MIXED_RELEASES = "mixed releases"

@@ -68,6 +68,14 @@ def test_a_forged_report_does_not_cut_the_leader_off_from_itself(forged: NodeRep
     assert (status.leader_id, status.problems) == (1, [])
 
 
+@pytest.mark.parametrize(("digest", "agree"), [("7-aa", True), ("7-bb", False), ("", False)])
+def test_members_that_differ_in_the_same_way_are_named(digest: str, agree: bool) -> None:
+    observed = observe(report(2, differing_digest="7-aa"), report(3, differing_digest=digest))
+    assert [(p.kind, p.name) for p in observed.status(0).problems] == [
+        ("digest", "agreement")
+    ] * agree
+
+
 def test_the_name_of_a_problem_is_a_short_printable_line() -> None:
     forged = event("program", 20) | {"name": "a\x1b[2J\n" + "b" * 2000}
     (problem,) = observe(report(2, problems=[forged])).status(0).problems

@@ -6,6 +6,7 @@ the leadership first, so that good calls do not wait for it.
 Example: entry 7 fails on node 1, whose restore takes 4 s. Node 1 commits the rejection, and hands
 over to node 2. The callers of the entries 8 and 9 get their results from node 2. The caller of
 entry 7 waits for the undo on node 1, because its next call would otherwise hit node 2 at once.
+The successor is never a member whose state differs, because it may lack acknowledged writes.
 
 The cause of a failure can also be the leader's own machine, state or release. It would then refuse
 good calls forever. So a leader that has rejected several entries transfers the leadership after
@@ -75,7 +76,7 @@ class HandOver:
         is_long = seconds > _LONG_UNDO * self._unit
         with suppress(RaftifyError):
             await state.wait_until(is_decided, timeout=self._unit, what="the decision")
-            if state.is_leader and is_long and self._transfer.able_voters():
+            if state.is_leader and is_long and self._agreeing_voters():
                 await state.wait_until(
                     lambda: bool(self._successors(index)),
                     timeout=min(seconds, self._unit),
@@ -88,13 +89,18 @@ class HandOver:
                 return not state.is_leader
         return False
 
+    def _agreeing_voters(self) -> set[int]:
+        """Return the voters that can lead, and report no difference of their states."""
+        members = self._context.health.members
+        return {i for i in self._transfer.able_voters() if not members[i].is_diverged}
+
     def _successors(self, index: int) -> list[int]:
         """Return the voters that have all committed entries, and no undo of an earlier entry."""
         earlier = max((each for each in self._condition.rejected if each < index), default=0)
         matched, activity = self._transfer.active_voters(), self._context.activity
         return [
             node_id
-            for node_id in self._transfer.able_voters()
+            for node_id in self._agreeing_voters()
             if matched[node_id] >= self._raw.committed and activity.has_applied(node_id, earlier)
         ]
 

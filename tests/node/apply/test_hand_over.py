@@ -80,6 +80,30 @@ async def test_a_good_call_does_not_wait_for_a_long_undo(cluster, caller):
     assert not leader.leads
 
 
+class CheckedLarge(Large):
+    def digest(self):
+        return b"%d" % self.count
+
+
+@pytest.mark.parametrize("differing", [1, 2])
+@simulated(machine=CheckedLarge, invariants=False)
+async def test_no_hand_over_before_an_undo_goes_to_a_follower_that_differs(cluster, differing):
+    leader, *followers = cluster.running()
+    await leader.raft.propose(b"0")
+    await cluster.converge()
+    for node in followers[:differing]:
+        node.machine.count += 10
+    for node in cluster.running():
+        await node.raft.admin.make_snapshot(timeout=60)
+    await leader.raft.admin.transfer_leader(leader.id)
+    await asyncio.sleep(8)
+    assert sum(node.runtime.state.is_diverged for node in followers) == differing
+    with pytest.raises(ApplyFailed):
+        await leader.raft.propose(b"bad", timeout=60)
+    assert await cluster.leader() is (leader if differing == 2 else followers[1])
+    assert await leader.raft.propose(b"0", timeout=60) == b"2"
+
+
 @simulated(1, machine=Sleeper)
 async def test_the_time_in_apply_limits_the_replay_of_an_undo(cluster):
     (node,) = cluster.running()
