@@ -36,9 +36,8 @@ class MixedReleases:
         #: The end of the log when the members last had different releases, as of the last `update`.
         self.last_index = context.storage.last_index() if self._files is None else 0
 
-    async def load(self) -> None:
-        """Read the note at the start. Raises StorageError."""
-        notes = await self._context.executors.storage.run(self._files.notes) if self._files else {}
+    def load(self, notes: dict[str, tuple[int, str]]) -> None:
+        """At the start, take the note from the result of `RestartFiles.notes`."""
         if _NOTE in notes:
             index, self._noted_release = notes[_NOTE]
             self.last_index = index if self._noted_release == self._own_release else _STILL_MIXED
