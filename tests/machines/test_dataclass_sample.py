@@ -120,7 +120,7 @@ def test_a_round_ends_and_misses_no_key_while_others_come_and_go(
     state = State(dict.fromkeys(range(8_000)))
     seen = set()
     for number in range(1, 10):
-        seen |= {step for _, step in json.loads(state.choose_sample())["parts"]}
+        seen |= {*json.loads(state.choose_sample())["parts"][1::2]}
         if not state._raftify_sampler._places:
             break
         state.root.update(dict.fromkeys(range(number * 10_000, number * 10_000 + 5_000)))
@@ -184,7 +184,7 @@ def test_a_release_with_further_fields_and_classes_causes_no_alarm() -> None:
 
 def test_a_sample_with_an_unknown_class_gives_no_digest() -> None:
     with pytest.raises(ValueError, match="Later"):
-        State().digest_of_sample(b'{"parts":[[0,["Later",{}]]],"places":[]}')
+        State().digest_of_sample(b'{"parts":[0,["Later",{}]],"places":[]}')
 
 
 def test_a_program_with_its_own_digest_has_no_samples() -> None:
