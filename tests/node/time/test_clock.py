@@ -187,6 +187,8 @@ async def test_an_absent_member_does_not_bring_the_wrong_time_back(cluster, sour
         absent.crash()
         absent.start()
         await cluster.converge()
+    elif source == "snapshot":
+        await asyncio.sleep(1)  # for new probes: a delayed one lets a clock look early
     await client.admin.transfer_leader(absent.id)
     assert await time_error(cluster, client) == EXACT
 
