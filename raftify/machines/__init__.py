@@ -6,7 +6,8 @@ They use only what a base class of a program could use. The files, in the order 
     dataclass_classes.py    the classes of such a state, and the parts of each value
     dataclass_snapshot.py   its snapshot
     dataclass_text.py       its text, for the digest
-    dataclass_sample.py     the part of it that the members compare next
+    dataclass_parts.py      its division into parts that are quick to read
+    dataclass_sample.py     the parts that the members compare next
     dataclass_copy.py       copies the result of a read
     changes.py              finds out whether a call has changed the fields or other attributes
     sqlite.py               `SqliteStateMachine`, for a state on the disk
