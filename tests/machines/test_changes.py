@@ -6,7 +6,7 @@ from collections import Counter, OrderedDict, deque
 from copy import deepcopy
 from dataclasses import dataclass, field
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, StrEnum
 from typing import Any, NamedTuple
 
 import pytest
@@ -194,3 +194,15 @@ def test_a_copy_keeps_markers_and_the_classes_of_the_caller():
 def test_a_result_that_cannot_be_copied_is_refused(result):
     with pytest.raises(ConfigError):
         shop(1).copy_result(result)
+
+
+def test_a_sample_omits_a_named_key_whose_class_the_state_lacks():
+    name = StrEnum("name", ["u44"])
+
+    @dataclass
+    class Paying(Shop):
+        entry_type = Pay
+
+    state = Paying(**vars(shop(2000)))
+    state.note_state(Pay(33, name.u44, "u13"))
+    assert b'"u13"' in state.choose_sample()
