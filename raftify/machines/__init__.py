@@ -12,9 +12,13 @@ They use only what a base class of a program could use. The files, in the order 
     changes.py              finds out whether a call has changed the fields or other attributes
     sqlite.py               `SqliteStateMachine`, for a state on the disk
     sqlite_connection.py    a connection that refuses what could differ between members
+    sqlite_errors.py        which errors of SQLite fail an entry, and which stop the node
     sqlite_functions.py     its SQL functions for the time and for random values
     sqlite_calls.py         the calls of functions in defaults, triggers and indexes
     sqlite_file.py          its database file, and the copies of that
+    sqlite_transactions.py  one commit for the entries of a batch
+    sqlite_readers.py       the connections that read beside the entries
+    sqlite_wal.py           limits the write-ahead log
     sqlite_text.py          its text, for the digest
     sqlite_sample.py        the rows that the members compare next
 """

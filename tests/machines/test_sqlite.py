@@ -63,7 +63,8 @@ def fill(machine: Sql, rows: int) -> None:
 REFUSED: list[Step] = [
     "COMMIT", "END", "ROLLBACK", "BEGIN IMMEDIATE", use_with,
     lambda db: db.commit(), lambda db: db.rollback(), lambda db: db.executescript("BEGIN; END"),
-    lambda db: db.cursor().executescript("SELECT 1"), lambda db: db.deserialize(b"x"),
+    lambda db: db.cursor().executescript("COMMIT"), "PRAGMA data_version",
+    "PRAGMA foreign_keys = OFF", lambda db: db.deserialize(b"x"),
     lambda db: setattr(db, "isolation_level", None),
     "SELECT random()", "SELECT RandomBlob(2)", "SELECT CURRENT_TIME", "SELECT total_changes()",
     "SELECT sqlite_version()", "INSERT INTO stamped (v, r) VALUES (1, 1)",
@@ -104,7 +105,7 @@ ALLOWED: list[tuple[Step, ...]] = [
     ("INSERT INTO child VALUES (5)", "INSERT INTO t VALUES (5, 'now')"),
     ("SELECT last_insert_rowid(), changes()",),
     (lambda db: db.execute("INSERT OR IGNORE INTO t (v) VALUES ('one')").lastrowid,),
-    ("SELECT date('2020-02-28', '+2 days'), strftime('now', 0), unixepoch(NULL), time('x')",),
+    ("SELECT date('2020-02-28', '+2 days'), strftime('now', 0), julianday(NULL), time('x')",),
     ("CREATE INDEX by_day ON t (date(id))", "SELECT raftify.v FROM t AS raftify"),
     ("SAVEPOINT a", "DELETE FROM child", "ROLLBACK TO a", "RELEASE a", "SAVEPOINT left_open"),
     (lambda db: db.execute("INSERT INTO t (v) VALUES (10), (11), (12) RETURNING id").fetchone(),),
@@ -318,7 +319,7 @@ def test_each_connection_that_can_make_a_checkpoint_syncs_it(tmp_path: Path) -> 
     """The power cuts mostly meet the checkpoints of snapshots, and rarely those of the writer."""
     machine = Sql(tmp_path / "db")
     finish = machine.write_snapshot(BytesIO())
-    connections = machine._file.writer, *machine._file._pins
+    connections = machine._file.writer, *machine._file._wal.pins
     assert [db.own("PRAGMA synchronous")[0][0] > 0 for db in connections] == [True, True]
     finish()
 
