@@ -10,7 +10,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from decimal import Decimal
 from io import BytesIO
 from pathlib import Path
@@ -187,7 +187,9 @@ def test_a_mistake_in_the_sql_is_no_rejection() -> None:
 def test_no_input_looks_like_a_fault_of_the_machine() -> None:
     machine = Sql()
     fill(machine, 2)
-    with pytest.raises(sqlite3.OperationalError, match="in progress"):
+    in_progress = pytest.raises(sqlite3.OperationalError, match="in progress")
+    # On an older SQLite, `execute` completes the statement, so none is in progress.
+    with in_progress if sqlite3.sqlite_version_info >= (3, 39) else nullcontext():
         machine.run("SAVEPOINT a", lambda db: db.execute("DELETE FROM t RETURNING v"), "RELEASE a")
     with pytest.raises(MemoryError):
         machine.run(lambda _: "x" * 2**62)
