@@ -123,6 +123,7 @@ async def test_queries_see_each_acknowledged_entry_and_no_failed_one(
 
     with pytest.raises(ApplyFailed):
         await leader.propose(b"mistake")
+    (await cluster.leader()).machine.mistakes = 0  # with that change, it refuses further entries
     assert await leader.query(COUNT.encode()) == b"1"
     async with asyncio.TaskGroup() as group:
         for node in cluster.nodes.values():
