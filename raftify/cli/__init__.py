@@ -14,6 +14,7 @@ describe.py             `describe`, for a running node
 describe_directory.py   `describe logs` and `describe metadata`
 cluster.py              `member`, `init`, `transfer` and `snapshot`
 backup.py               `backup`, `verify` and `restore`
+export.py               `export`
 
 repair_members.py       `member can-stop` and `member replace`
 repair_directory.py     the summary of a log, and `set-aside`
