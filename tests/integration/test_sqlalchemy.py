@@ -295,6 +295,8 @@ def committing(*statements):
         ("INSERT INTO items (name) VALUES ('a')", RejectEntry),
         ("INSERT OR ROLLBACK INTO items (name) VALUES ('a')", RejectEntry),
         ("SELECT datetime(0, 'unixepoch', 'localtime')", RejectEntry),
+        ("COMMIT", RejectEntry),
+        ("UPDATE items SET name = datetime(0, 'unixepoch', 'localtime')", RejectEntry),
         ("SELECT * FROM missing", sqlite3.OperationalError),
     ],
 )
