@@ -16,6 +16,8 @@ They use only what a base class of a program could use. The files, in the order 
     sqlite_functions.py     its SQL functions for the time and for random values
     sqlite_calls.py         the calls of functions in defaults, triggers and indexes
     sqlite_file.py          its database file, and the copies of that
+    sqlite_damage.py        finds damaged pages
+    sqlite_adoption.py      makes an existing database the first state
     sqlite_transactions.py  one commit for the entries of a batch
     sqlite_readers.py       the connections that read beside the entries
     sqlite_wal.py           limits the write-ahead log

@@ -30,11 +30,14 @@ from typing import Final
 from raftify.entry_time import CURRENT_SOURCE
 from raftify.errors import ConfigError, StorageError
 from raftify.machines.sqlite_connection import Connection
+from raftify.machines.sqlite_errors import is_fault
 from raftify.machines.sqlite_functions import EntryFunctions, RefusedWrite
 from raftify.machines.sqlite_wal import WriteAheadLog
 
 #: It also gives `last_insert_rowid()` and `changes()` the same value on all members.
 _STORE_INDEX: Final = "REPLACE INTO _raftify VALUES (0, ?, ?, ?, ?)"
+_TABLES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage"
+_COUNT_ORPHANS: Final = "SELECT count(*) FROM pragma_foreign_key_check(CAST(? AS TEXT))"
 #: A program must not be able to name the savepoint of an entry.
 _ENTRY: Final = f"entry_{secrets.token_hex(8)}"
 _BEGIN_ENTRY: Final = f"SAVEPOINT {_ENTRY}"
@@ -67,6 +70,7 @@ class Transactions:
         self._current_foreign_keys = self._foreign_keys
         #: The refused writes before the open migration. None if its entry has no time.
         self._refused_before: set[RefusedWrite] | None = None
+        self._broken_before = Counter[str]()
         db.note_schema()
 
     # -- entries ----------------------------------------------------------------------------
@@ -183,6 +187,7 @@ class Transactions:
             self._store_index(index)
             has_time = index > 0 and CURRENT_SOURCE.get().has_entry()
             self._refused_before = self._functions.refused_writes() if has_time else None
+            self._broken_before = self._broken_keys()
         db.own("UPDATE _raftify SET version = ?", version)
 
     def _commit_steps(self) -> None:
@@ -198,12 +203,26 @@ class Transactions:
             more = Counter(each.call for each in after) - Counter(each.call for each in before)
             if added := [each for each in after - before if each.call in more]:
                 raise ConfigError(f"after `migrate`, {min(added)}")
-        check = "SELECT * FROM pragma_foreign_key_check LIMIT 1"
-        if self._foreign_keys and (broken := self._db.own(check)):
-            raise sqlite3.IntegrityError(f"`migrate` has broken a foreign key of {broken[0][0]}")
+        # An adopted file can have orphaned rows. A step can rename their table, so the sum counts.
+        broken = self._broken_keys()
+        if broken.total() > self._broken_before.total():
+            table = min(broken - self._broken_before)
+            raise sqlite3.IntegrityError(f"`migrate` has broken a foreign key of {table}")
         self.end_entry()
         self._end_migration()
         self._db.note_schema()
+
+    def _broken_keys(self) -> Counter[str]:
+        """Count the rows without their parent, by table. An invalid key counts as one row."""
+        broken = Counter[str]()
+        for (table,) in self._db.own(_TABLES) if self._foreign_keys else ():
+            try:
+                [(broken[table],)] = self._db.own(_COUNT_ORPHANS, table)
+            except sqlite3.OperationalError as error:
+                if is_fault(error):
+                    raise
+                broken[table] = 1
+        return broken
 
     def _end_migration(self) -> None:
         if self._db.is_migrating:

@@ -490,3 +490,44 @@ class Clocked(SqlAlchemyStateMachine):
 async def test_a_default_from_the_clock_of_python_fails(cluster):
     with pytest.raises(ApplyFailed, match=r"self\.now"):
         await cluster.client().propose(b"x")
+
+
+def test_a_file_with_a_revision_of_alembic_is_adopted_and_migrated(tmp_path):
+    command = pytest.importorskip("alembic.command")
+    config = pytest.importorskip("alembic.config").Config()
+    config.set_main_option("script_location", str(tmp_path))
+    (tmp_path / "versions").mkdir()
+    (tmp_path / "env.py").write_text(
+        "from alembic import context\n"
+        "context.configure(connection=context.config.attributes['connection'])\n"
+        "context.run_migrations()"
+    )
+    for name, before, sql in (
+        ("a", None, "CREATE TABLE t AS SELECT 1 AS n"),
+        ("b", "a", "ALTER TABLE t ADD m DEFAULT 2"),
+    ):
+        (tmp_path / "versions" / f"{name}.py").write_text(
+            f"from alembic import op\nrevision, down_revision = {name!r}, {before!r}\n"
+            f"def upgrade(): op.execute({sql!r})"
+        )
+
+    def upgrade(engine, revision):
+        with engine.begin() as config.attributes["connection"]:
+            command.upgrade(config, revision)
+
+    class Adopting(SqlAlchemyStateMachine):
+        machine_version = 2
+
+        def migrate(self):
+            upgrade(self.engine, "b")
+
+        def apply(self, _):
+            with self.engine.connect() as connection:
+                return connection.execute(sa.text("SELECT * FROM t, alembic_version")).all()
+
+    upgrade(sa.create_engine(f"sqlite:///{tmp_path}/db", poolclass=sa.NullPool), "a")
+    with pytest.raises(ConfigError, match="alembic_version"):
+        Adopting(tmp_path / "db").applied_index()
+    Adopting.schema = (tmp_path / "db-schema.sql").read_text()
+    assert Adopting(tmp_path / "db").apply(b"") == [(1, 2, "b")]
+    assert Adopting().apply(b"") == []

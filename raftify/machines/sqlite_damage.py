@@ -1,0 +1,53 @@
+"""Finds damage in an SQLite database, and tells it from faults that each member would have.
+
+SQLite has no checksums, so only a check of the structure finds a damaged page. That check also
+reports violated constraints, and indexes whose collation or function a release has changed. All
+members have these, and no restore removes them. So they do not count as damage.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from typing import Final
+
+from raftify.machines.sqlite_connection import Connection
+
+#: The indexes whose order or content depends on a function or on a collation of the program.
+_COMPUTED_INDEXES: Final = """
+SELECT 1 FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
+WHERE t.type = 'table' AND t.rootpage AND (i.partial OR c.cid = -2
+OR upper(c.coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
+OR c.cid IN (SELECT cid FROM pragma_table_xinfo(t.name) WHERE hidden = 2))
+"""
+#: SQLite has no codes for its findings. These are about the pages, and about a plain index.
+_DAMAGE: Final = re.compile(
+    r"\*\*\* in database main \*\*\*\n(.*)|(row \d+ missing from index.*|wrong # of entries.*)"
+)
+
+
+def is_corruption(error: BaseException) -> bool:
+    """Return True if SQLite suspects damage. FTS5 has its own code, also for a wrong use."""
+    codes = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CORRUPT_INDEX, sqlite3.SQLITE_NOTADB
+    return getattr(error, "sqlite_errorcode", None) in codes
+
+
+def find_damage(db: Connection, *, compares_indexes: bool) -> str:
+    """Describe the first damage, or return "". This changes the settings of `db`.
+
+    Args:
+        compares_indexes: also look up each row in its indexes, which takes several times as long.
+    """
+    db.text_factory = lambda text: text.decode(errors="replace")
+    findings = []
+    try:
+        db.own("PRAGMA ignore_check_constraints = ON")
+        is_full = compares_indexes and not db.own(_COMPUTED_INDEXES)
+        findings = db.own("PRAGMA integrity_check" if is_full else "PRAGMA quick_check")
+    except sqlite3.DatabaseError as error:
+        if is_corruption(error):
+            return str(error)
+        if error.sqlite_errorcode != sqlite3.SQLITE_CORRUPT_VTAB:
+            raise
+    matches = filter(None, (_DAMAGE.match(text) for (text,) in findings))
+    return next((match[1] or match[2] for match in matches), "")
