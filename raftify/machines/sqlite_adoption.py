@@ -102,8 +102,7 @@ class Adoption:
             add_own_table(db, schema)
 
     def _check(self, db: Connection, configure: Callable[[sqlite3.Connection], None]) -> None:
-        db.configure(configure)
-        if damage := find_damage(db, compares_indexes=True):
+        if damage := find_damage(db, compares_indexes=True, configure=configure):
             raise ConfigError(
                 f"{self._path} is damaged ({damage}). Use a sound copy, or save its rows with "
                 "`.recover` of the program sqlite3"

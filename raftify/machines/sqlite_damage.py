@@ -8,11 +8,23 @@ members have these, and no restore removes them. So they do not count as damage.
 from __future__ import annotations
 
 import re
+import shutil
 import sqlite3
-from typing import Final
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import BinaryIO, Final
 
 from raftify.machines.sqlite_connection import Connection
 
+_Configure = Callable[[sqlite3.Connection], None]
+
+_COLLATIONS: Final = """
+SELECT DISTINCT c.coll
+FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
+WHERE t.type = 'table' AND t.rootpage AND upper(c.coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
+"""
 #: The indexes whose order or content depends on a function or on a collation of the program.
 _COMPUTED_INDEXES: Final = """
 SELECT 1 FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
@@ -26,21 +38,27 @@ _DAMAGE: Final = re.compile(
 )
 
 
-def is_corruption(error: BaseException) -> bool:
+def is_corruption(error: BaseException | None) -> bool:
     """Return True if SQLite suspects damage. FTS5 has its own code, also for a wrong use."""
     codes = sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_CORRUPT_INDEX, sqlite3.SQLITE_NOTADB
-    return getattr(error, "sqlite_errorcode", None) in codes
+    causes = error, getattr(error, "__cause__", None)
+    return any(getattr(each, "sqlite_errorcode", None) in codes for each in causes)
 
 
-def find_damage(db: Connection, *, compares_indexes: bool) -> str:
+def find_damage(
+    db: Connection, *, compares_indexes: bool, configure: _Configure | None = None
+) -> str:
     """Describe the first damage, or return "". This changes the settings of `db`.
 
     Args:
         compares_indexes: also look up each row in its indexes, which takes several times as long.
+        configure: gives `db` the functions and collations of its tables. It can meet damage, too.
     """
-    db.text_factory = lambda text: text.decode(errors="replace")
     findings = []
     try:
+        if configure:
+            db.configure(configure)
+        db.text_factory = lambda text: text.decode(errors="replace")
         db.own("PRAGMA ignore_check_constraints = ON")
         is_full = compares_indexes and not db.own(_COMPUTED_INDEXES)
         findings = db.own("PRAGMA integrity_check" if is_full else "PRAGMA quick_check")
@@ -51,3 +69,18 @@ def find_damage(db: Connection, *, compares_indexes: bool) -> str:
             raise
     matches = filter(None, (_DAMAGE.match(text) for (text,) in findings))
     return next((match[1] or match[2] for match in matches), "")
+
+
+def damage_in_snapshot(snapshot: BinaryIO, folder: Path | None, configure: _Configure) -> str:
+    """Like `find_damage`, for a copy in `folder`. SQLite ignores bytes after the last page."""
+    with TemporaryDirectory(prefix=".raftify-check-", dir=folder) as temporary:
+        with Path(temporary, "copy").open("wb") as copy:
+            shutil.copyfileobj(snapshot, copy)
+        with closing(Connection(copy.name)) as db:
+            return find_damage(db, compares_indexes=True, configure=configure)
+
+
+def add_any_collations(db: sqlite3.Connection) -> None:
+    """Let a tool without the program check `db`. SQLite needs the collations, but calls none."""
+    for (name,) in db.execute(_COLLATIONS).fetchall():
+        db.create_collation(name, lambda *_: 0)

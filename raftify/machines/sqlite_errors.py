@@ -4,9 +4,10 @@
 |---|---|---|
 | the statement or the data | a violated constraint | `apply` gets the error, and can catch it |
 | this machine | the disk of the database is full | StorageError, which stops the node |
+| a check confirms a damaged file | a page of zeros | the node restores its snapshot and its log |
 | not known | an index does not match its table | ConfigError, also if `apply` catches the error |
 
-The third kind fails the entry like a bug in `apply`, which is right for both causes. If each member
+The last kind fails the entry like a bug in `apply`, which is right for both causes. If each member
 would have the error, the leader has it first, and rejects the entry. A follower that has it alone
 pauses. A stop would be wrong, because one entry could then stop all members, at each start.
 """
@@ -21,7 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from raftify.errors import ConfigError, StorageError
+from raftify.errors import ConfigError, StorageError, UnsupportedSnapshot
 
 #: In a transaction, BUSY means that another statement of this connection is unfinished.
 _OF_THE_STATEMENT: Final = frozenset({
@@ -33,6 +34,30 @@ _OF_THE_STATEMENT: Final = frozenset({
 _FULL_BYTES: Final = 4 << 20
 #: The lowest default of `max_page_count` among the versions of SQLite.
 _NO_PAGE_LIMIT: Final = 2**30 - 1
+
+
+class NoSpaceToRestore(UnsupportedSnapshot):
+    """The disk is too small for a restore."""
+
+    advice = "Free disk space. Unless it then copies the state of the leader, restart it"
+
+
+class DamagedSnapshot(UnsupportedSnapshot):
+    """The snapshot cannot repair the database."""
+
+    advice = (
+        "Unless it copies the state of the leader within a minute, no member may have a sound "
+        "one. Restore a backup that `raftify-cli verify` accepts"
+    )
+
+
+def check_space_to_restore(folder: Path, size: int) -> None:
+    """Raise if `size` more bytes would fill the disk, because that would stop the node."""
+    needed = size + _FULL_BYTES
+    if (free := shutil.disk_usage(folder).free) < needed:
+        raise NoSpaceToRestore(
+            f"it needs {needed >> 20} MiB in {folder}, but the disk has {free >> 20} MiB free"
+        )
 
 
 def is_fault(error: sqlite3.Error) -> bool:

@@ -122,12 +122,22 @@ class Readers:
 class View:
     """The state of the last commit. It implements `StateView`.
 
+    Args:
+        on_error: sees each exception of a query, and can raise another one.
+
     Attributes:
         machine: its `db` is that of this view during `run`.
         values: the attributes of `machine` that belong to this state, such as `cluster_version`.
     """
 
-    def __init__(self, readers: Readers, machine: object, values: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        readers: Readers,
+        machine: object,
+        values: dict[str, Any],
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        self._on_error = on_error
         self.machine = machine
         self.values = values
         self.db = readers.take()
@@ -145,6 +155,9 @@ class View:
         RUNNING.view = self
         try:
             return function()
+        except Exception as error:
+            self._on_error(error)
+            raise
         finally:
             RUNNING.view = None
             if self.db.is_too_old:  # also if the query has caught the error of its statement
