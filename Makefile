@@ -94,7 +94,7 @@ else
 	$(RUN) tests.robustness.simulation $(KIND) --first $(FIRST_SEED) --seeds $(SEEDS) $(ARGS)
 endif
 
-IN_SQLITE = --sqlite --sizes 3 --cycles 10 --only "kill,disk full,power cut of all"
+IN_SQLITE = --sqlite --sizes 3 --cycles 10 --only "kill,disk full,damaged page,power cut of all"
 
 chaos: $(VENV)/.integration ## inject faults into real processes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(ARGS)

@@ -1,16 +1,19 @@
-"""Disk faults: full, too small, stalled or frozen storage."""
+"""Disk faults: full, too small, damaged, stalled or frozen storage."""
 
 from __future__ import annotations
 
 import asyncio
+import sqlite3
+from contextlib import closing
 
 from examples.support.children import ChildFailed
-from tests.robustness.chaos.cluster import Machine
+from tests.robustness.chaos.cluster import RECOVERY_TIMEOUT, Machine
 from tests.robustness.chaos.context import FAULT_SECONDS, RunContext
 from tests.robustness.state_machine import Write
 
 #: Maximum time until a node has used all free pages of its log and needs more, in seconds.
 _FULL_TIMEOUT = 40.0
+_PAGE_BYTES = 4096
 _SMALL_MAP = 1 << 20
 _LARGE_VALUE = "x" * (16 << 10)
 
@@ -58,6 +61,25 @@ async def map_full(context: RunContext) -> None:
         )
     # Restart only this node: the test must notice if another one has exited.
     await context.cluster.start(victim)
+
+
+async def damaged_page(context: RunContext) -> None:
+    """Overwrite a page of a node's database. The node must repair it without a stop."""
+    victim = await context.leader_or_any()
+    await context.cluster.end(victim)
+    path, kept = victim.log_dir / "state.sqlite", victim.log_dir / "state.sqlite-damaged"
+    kept.unlink(missing_ok=True)
+    with closing(sqlite3.connect(path)) as db:  # its end empties the WAL
+        roots = [root for (root,) in db.execute("SELECT rootpage FROM sqlite_schema")]
+    # Another page can be unused, or have only the bytes of a long value. No check covers these.
+    page = context.random.choice([1, *roots])
+    with path.open("r+b") as file:
+        file.seek((page - 1) * _PAGE_BYTES)
+        file.write(bytes(_PAGE_BYTES))
+    await context.cluster.start(victim)
+    async with asyncio.timeout(RECOVERY_TIMEOUT):
+        while not kept.exists():  # noqa: ASYNC110 - another process creates it
+            await asyncio.sleep(0.05)
 
 
 async def disk_stalled(context: RunContext) -> None:

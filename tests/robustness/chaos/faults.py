@@ -7,6 +7,8 @@ from tests.robustness.chaos.context import Fault
 
 #: The fault whose number is `--cycles`. The others are less frequent.
 KILL = "kill"
+#: The fault that needs a state in SQLite.
+DAMAGED_PAGE = "damaged page"
 
 FAULTS: dict[str, Fault] = {
     KILL: process_faults.kill,
@@ -25,6 +27,7 @@ FAULTS: dict[str, Fault] = {
     "connection resets": network_faults.resets,
     "disk full": disk_faults.disk_full,
     "map full": disk_faults.map_full,
+    DAMAGED_PAGE: disk_faults.damaged_page,
     "disk stalled": disk_faults.disk_stalled,
     "disk frozen": disk_faults.disk_frozen,
     "rolling restart": process_faults.rolling_restart,

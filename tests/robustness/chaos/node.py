@@ -25,7 +25,7 @@ from raftify.errors import RaftifyError
 from raftify.storage.lmdb.storage import LmdbStorage
 from tests.robustness.chaos.exit_codes import NotJoined, exit_code
 from tests.robustness.chaos.node_parts import RoutedTransport, StallingStorage
-from tests.robustness.chaos.state_machine import AnyRegisters, create_registers
+from tests.robustness.chaos.state_machine import AnyRegisters, StoredRegisters, create_registers
 
 logger = logging.getLogger("node")
 #: Timeout for requesting an id, and again for joining. Both together are shorter than the timeout
@@ -83,6 +83,9 @@ class Commands:
 
     async def get(self, key: str, timeout: float) -> str | None:
         """Return the value of a key by a linearizable read; None if it does not exist."""
+        if isinstance(self._raft.state_machine(), StoredRegisters):
+            value: str | None = json.loads(await self._raft.query(key.encode(), timeout=timeout))
+            return value
         await self._raft.read_index(timeout=timeout)
         return self._raft.state_machine().get(key)
 

@@ -17,7 +17,7 @@ from raftify.testing.history import CheckResult, History, KeyValue, Outcome, che
 from raftify.testing.history.diagram import save_html
 from tests.robustness.chaos.cluster import Cluster, NotRecovered
 from tests.robustness.chaos.context import RunContext
-from tests.robustness.chaos.faults import FAULTS, KILL
+from tests.robustness.chaos.faults import DAMAGED_PAGE, FAULTS, KILL
 from tests.robustness.chaos.volumes import Directory
 from tests.robustness.chaos.workload import Workload
 from tests.support.network.interface import Network
@@ -143,7 +143,8 @@ class ChaosRun:
 
     def _plan(self, cycles: int, only: str) -> list[str]:
         """Return the order of the faults. `cycles` is the number of kills."""
-        return plan(cycles, self._random, can_freeze=self._volume_kind.can_freeze, only=only)
+        names = plan(cycles, self._random, can_freeze=self._volume_kind.can_freeze, only=only)
+        return [name for name in names if self.in_sqlite or name != DAMAGED_PAGE]
 
     async def _create_cluster(self, children: Children) -> Cluster:
         return Cluster(self._network, self._volume_kind, self._directory, children)

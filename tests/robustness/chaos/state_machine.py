@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import time
 from pathlib import Path
 from typing import Any
 
@@ -77,6 +78,15 @@ class StoredRegisters(SqliteStateMachine):
     def get(self, key: str) -> str | None:
         rows = self.db.execute("SELECT value FROM registers WHERE key = ?", (key,)).fetchall()
         return rows[0][0] if rows else None
+
+    def query(self, data: bytes) -> bytes:
+        """Return the value of a key. A scan first keeps the view open beside some entries."""
+        count = "SELECT count(*), max(number) FROM writes"
+        before = self.db.execute(count).fetchall()
+        value = self.get(data.decode())
+        time.sleep(0.002)
+        is_one_state = self.db.execute(count).fetchall() == before
+        return json.dumps(value if is_one_state else "the query has seen two states").encode()
 
     def summary(self) -> dict[str, Any]:
         assert self.db.execute("PRAGMA quick_check").fetchall() == [("ok",)]
