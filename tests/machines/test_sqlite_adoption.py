@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from raftify import ConfigError, SqliteStateMachine
-from raftify.errors import StorageError
+from raftify import Config, ConfigError, MemStorage, Raft, SqliteStateMachine
+from raftify.errors import StateMachineError, StorageError
 from raftify.testing.simulation import SimulatedCluster
 from tests.machines.test_sqlite import Sql
+from tests.support.ports import free_address
 from tests.support.simulation import simulated, start_with
 
 Cluster = SimulatedCluster[Any]
@@ -203,3 +204,22 @@ async def test_a_new_member_needs_no_step_that_an_empty_database_cannot_run(
     creating = kind()
     creating.log_id = "as on a node"
     assert "no such table" in creating.first_state_problem()
+
+
+@pytest.mark.real
+async def test_a_start_from_a_snapshot_needs_no_step_and_replaces_no_file(tmp_path: Path) -> None:
+    old = WithoutSchema()
+    old.apply(b"CREATE TABLE plants (name)")
+    (tmp_path / "snapshot").write_bytes(old.snapshot())
+    config = Config(bootstrap_from_snapshot=str(tmp_path / "snapshot"))
+
+    async def start(machine: SqliteStateMachine) -> None:
+        async with Raft.bootstrap(1, free_address(), MemStorage.create(), machine, config) as raft:
+            await raft.wait_for(lambda machine: machine.cluster_version == 2, timeout=30)
+
+    await start(with_step("ALTER TABLE plants ADD bed", WithoutSchema)())
+    (tmp_path / "snapshot").write_bytes(Statements().snapshot())
+    before = bring(tmp_path / "db")
+    with pytest.raises(StateMachineError, match="from before raftify"):
+        await start(Statements(tmp_path / "db"))
+    assert (tmp_path / "db").read_bytes() == before
