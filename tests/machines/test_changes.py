@@ -206,3 +206,22 @@ def test_a_sample_omits_a_named_key_whose_class_the_state_lacks():
     state = Paying(**vars(shop(2000)))
     state.note_state(Pay(33, name.u44, "u13"))
     assert b'"u13"' in state.choose_sample()
+
+
+def test_a_note_of_attributes_undoes_their_change():
+    class Local(Anything):
+        local_attributes = ("index",)
+
+    state = Local()
+    state.index = Counter(a=1), [Account(), {"b"}], deque([1])
+    before = deepcopy(state.index)
+    note = state.note_attributes()
+    counts, [account, names], queue = state.index
+    counts.update("ab")
+    account.cents = 0
+    account.history.append(1)
+    names.clear()
+    queue.appendleft(2)
+    state.index = state.other = None
+    note.undo()
+    assert (note.find_change(), state.index, hasattr(state, "other")) == ("", before, False)
