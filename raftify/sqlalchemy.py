@@ -2,7 +2,7 @@
 
 An entry is one transaction of SQLite already. So a transaction of SQLAlchemy is a savepoint in it,
 on the connection `db` of the state machine. Like the driver of plain SQLAlchemy, a connection
-begins at its first write.
+begins at its first write of rows. So a change of the schema before that needs no commit.
 
 Example: connection A reads. B writes and commits, and A then rolls back. A has no savepoint, so
 the write of B stays. If A had written first, B would get "database is locked", as with a file.
@@ -13,7 +13,7 @@ Invariants:
 - No transaction and no object of a `Session` outlives its *call* of `apply`, `migrate` or `query`.
   A member that has restarted would not have them.
 - The garbage collector ends no transaction, because it runs at other moments on each member.
-- The pool holds no connection of SQLite, so each thread reaches only its own `db`.
+- There is no pool, because the connections in it would depend on the history of the process.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from itertools import islice
 from typing import Any, Final
 
@@ -43,11 +43,19 @@ except ModuleNotFoundError as error:
 
 __all__ = ["SqlAlchemyStateMachine"]
 
-#: The statements that certainly write nothing. Each other one begins a transaction.
-_READ: Final = re.compile(
-    r"\s*(SELECT|PRAGMA(?!.*user_version)|WITH(?!.*\b(INSERT|UPDATE|DELETE|REPLACE)\b))\b",
-    re.IGNORECASE | re.DOTALL,
+_COMMENTS: Final = r"(?:\s|--[^\n]*|/\*.*?\*/)*+"
+_FLAGS: Final = re.IGNORECASE | re.DOTALL
+#: The statements that begin a transaction, and the other ones that write.
+_WRITE: Final = re.compile(
+    rf"{_COMMENTS}(INSERT|UPDATE|DELETE|REPLACE|SAVEPOINT"
+    r"|WITH\b.*\b(INSERT|UPDATE|DELETE|REPLACE\s+INTO))\b",
+    _FLAGS,
 )
+_SCHEMA_CHANGE: Final = re.compile(
+    rf"{_COMMENTS}(CREATE|ALTER|DROP|PRAGMA.*user_version)\b", _FLAGS
+)
+#: The manual of SQLAlchemy runs this in a listener for `connect`. The keys are on already.
+_FOREIGN_KEYS_ON: Final = re.compile(r"\s*PRAGMA\s+foreign_keys\s*=\s*(ON|1|TRUE)[\s;]*", _FLAGS)
 _MAX_ROWS_AHEAD: Final = 32
 #: `op` and `context` of Alembic are global, and a test can run several members in one process.
 _MIGRATION_LOCK: Final = threading.RLock()
@@ -76,11 +84,9 @@ class SqlAlchemyStateMachine(SqliteStateMachine):
         self.engine: sa.Engine = sa.create_engine(
             "sqlite://",
             creator=partial(_Connection, self),
-            poolclass=sa.QueuePool,
-            max_overflow=-1,
+            poolclass=sa.NullPool,
             pool_reset_on_return=None,  # the garbage collector returns a forgotten connection
         )
-        sa.event.listen(self.engine, "checkout", _on_checkout)
         # The base class puts its transaction around these methods.
         vars(self).update(
             apply=_as_call(self, self.apply, nullcontext(), can_write=True),
@@ -89,6 +95,12 @@ class SqlAlchemyStateMachine(SqliteStateMachine):
             configure=partial(_configure, self.engine.dialect, self.configure),
         )
         super().__init__(path)
+
+    @cached_property
+    def has_views(self) -> bool:  # type: ignore[override]
+        """Also False with a `Session` in an attribute, because two threads cannot share one."""
+        has_session = any(isinstance(value, Session) for value in vars(self).values())
+        return super().has_views and not has_session
 
 
 def _configure(
@@ -159,7 +171,7 @@ class _Connection:
         # would wait forever for a lock of the pool.
         machine.db  # noqa: B018
         self._machine = machine
-        #: The call that has taken this connection from the pool.
+        #: The call that has opened this connection.
         self.call = _CALL.get()
         #: The cursors of the writes with RETURNING. An unfinished one would prevent a RELEASE.
         self.returning: list[sqlite3.Cursor] = []
@@ -174,8 +186,8 @@ class _Connection:
         cursor.row_factory = None
         return _Cursor(self, cursor)
 
-    def begin(self) -> None:
-        """Begin the transaction of this connection, unless it has one."""
+    def before_write(self, *, begins: bool = True) -> None:
+        """Refuse a second writer. With `begins`, begin the transaction, unless there is one."""
         call = self.call
         if not (call and call.can_write):
             return  # `db` refuses the write
@@ -184,7 +196,7 @@ class _Connection:
                 "database is locked: another connection or session of this entry has written. "
                 "Commit it first, or use it for this statement, too"
             )
-        if call.writer is None and self.isolation_level is not None:
+        if begins and call.writer is None and self.isolation_level is not None:
             self._machine.db.execute("SAVEPOINT sqlalchemy")
             call.writer = self
 
@@ -227,15 +239,19 @@ class _Cursor:
 
     def execute(self, sql: str, parameters: Any = ()) -> sqlite3.Cursor:
         self._rows.clear()
-        if _READ.match(sql):
+        if not _WRITE.match(sql):
+            if _FOREIGN_KEYS_ON.fullmatch(sql):
+                return self._cursor
+            if _SCHEMA_CHANGE.match(sql):
+                self._connection.before_write(begins=False)
             return self._cursor.execute(sql, parameters)
-        self._connection.begin()
+        self._connection.before_write()
         if self._cursor.execute(sql, parameters).description:
             self._connection.returning.append(self._cursor)
         return self._cursor
 
     def executemany(self, sql: str, rows: Any) -> sqlite3.Cursor:
-        self._connection.begin()
+        self._connection.before_write()
         return self._cursor.executemany(sql, rows)
 
     def fetchone(self) -> Any:
@@ -249,10 +265,6 @@ class _Cursor:
 
     def fetchall(self) -> list[Any]:
         return self.fetchmany(len(self._rows)) + self._cursor.fetchall()
-
-
-def _on_checkout(connection: _Connection, *_: object) -> None:
-    connection.call = _CALL.get()
 
 
 # The program creates its sessions, so these functions listen to all. They act only during a call.

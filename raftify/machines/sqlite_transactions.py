@@ -5,9 +5,10 @@ commits them. Example: entry 8 of the batch 7 to 9 is rejected.
 
     BEGIN  SAVEPOINT 7 RELEASE  SAVEPOINT 8 ROLLBACK TO  SAVEPOINT 9 RELEASE  COMMIT
 
-Each member divides the log differently, and two features of SQL could notice that. A deferred
-constraint is checked only by a commit, and `OR ROLLBACK` undoes the earlier entries, too. So a
-connection that has seen one of them commits after each entry (`Connection.commits_each_entry`).
+Each member divides the log differently, and three features of SQL could notice that. A deferred
+constraint is checked only by a commit, `OR ROLLBACK` undoes the earlier entries, too, and a change
+of the schema lets a later ROLLBACK TO end open cursors. So a connection that has seen one of them
+commits after each entry (`Connection.commits_each_entry`).
 
 That is too late if the first such statement of a process rolls back at once. The batch is *lost*
 then, and its end raises. The node restores its snapshot, and applies the entries one by one.

@@ -154,6 +154,26 @@ def raw_connection(engine):
     raw.close()
 
 
+def table_without_a_commit(engine):
+    with engine.connect() as db:
+        db.exec_driver_sql("CREATE TABLE more AS SELECT 'a' AS name")
+    with engine.begin() as db:
+        db.exec_driver_sql("INSERT INTO items (name) SELECT name FROM more")
+
+
+def read_that_resembles_a_write(engine):
+    with engine.connect() as outer:
+        outer.exec_driver_sql("-- DELETE\nWITH v AS (SELECT replace('a', 'b', 'c')) SELECT 1").all()
+        with engine.begin() as inner:
+            add(inner, "a")
+
+
+def listener_for_foreign_keys(engine):
+    sa.event.listen(engine, "connect", lambda db, _: db.cursor().execute("PRAGMA foreign_keys=ON"))
+    with engine.begin() as db:
+        add(db, "a")
+
+
 def functions_of_sqlalchemy(engine):
     with engine.begin() as db:
         add(db, "a")
@@ -172,6 +192,9 @@ def functions_of_sqlalchemy(engine):
         (two_writers, "a"),
         (autocommit, "a"),
         (raw_connection, ""),
+        (table_without_a_commit, "a"),
+        (read_that_resembles_a_write, "a"),
+        (listener_for_foreign_keys, "a"),
         (functions_of_sqlalchemy, "a"),
     ],
 )
@@ -210,6 +233,11 @@ def test_the_end_of_the_entry_rolls_back_and_not_the_collector(machine):
 
     assert machine.apply(entry) == "x"
     assert names(machine.engine) == ""
+
+
+def test_no_query_runs_beside_an_entry_with_which_it_could_share_a_session(machine):
+    machine.session = orm.Session(machine.engine)
+    assert (machine.has_views, Runner().has_views) == (False, True)
 
 
 def test_a_kept_session_has_no_objects_of_an_earlier_call(machine):
