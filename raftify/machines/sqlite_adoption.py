@@ -88,7 +88,11 @@ class Adoption:
         first = self.copy.with_name(f"{self.copy.name}-first")
         with closing(Connection(first)) as db:
             self._original.backup(db)
+        with closing(Connection(first)) as db:
+            db.configure(configure)  # only an extension knows the shadow tables of its tables
+            db.text_factory = str
             self._compare(db, schema, configure)
+        with closing(Connection(first)) as db:
             self._check(db, configure)
             if has_other_pages := db.own("PRAGMA page_size") != [(PAGE_BYTES,)]:
                 db.own("PRAGMA journal_mode = DELETE")  # a WAL fixes the size of the pages
@@ -102,6 +106,11 @@ class Adoption:
             add_own_table(db, schema)
 
     def _check(self, db: Connection, configure: Callable[[sqlite3.Connection], None]) -> None:
+        if db.own("PRAGMA encoding") != [("UTF-8",)]:  # a new member could not restore it
+            raise ConfigError(
+                f"{self._path} stores its texts in UTF-16. Convert it with `sqlite3 OLD .dump | "
+                "sqlite3 NEW`"
+            )
         if damage := find_damage(db, compares_indexes=True, configure=configure):
             raise ConfigError(
                 f"{self._path} is damaged ({damage}). Use a sound copy, or save its rows with "
@@ -152,10 +161,17 @@ class Adoption:
         self._original.close()
         with closing(Connection(self._path)) as db, closing(Connection(self.copy)) as copy:
             # With a WAL, the size of the pages could not change. `backup` waits forever for a lock.
-            db.executescript(
-                "PRAGMA journal_mode = DELETE; PRAGMA locking_mode = EXCLUSIVE; "
-                "BEGIN EXCLUSIVE; COMMIT"
-            )
+            try:
+                db.executescript(
+                    "PRAGMA journal_mode = DELETE; PRAGMA locking_mode = EXCLUSIVE; "
+                    "BEGIN EXCLUSIVE; COMMIT"
+                )
+            except sqlite3.OperationalError as error:
+                if error.sqlite_errorcode != sqlite3.SQLITE_BUSY:
+                    raise
+                raise StorageError(
+                    f"another program has {self._path} open. Close it, and start the node again"
+                ) from error
             copy.backup(db)
 
     def close(self) -> None:

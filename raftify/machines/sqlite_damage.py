@@ -25,11 +25,12 @@ SELECT DISTINCT c.coll
 FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
 WHERE t.type = 'table' AND t.rootpage AND upper(c.coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
 """
-#: The indexes whose order or content depends on a function or on a collation of the program.
+#: The indexes whose order or content depends on a function or on a collation. A program can also
+#: replace NOCASE, for example with one that knows Unicode.
 _COMPUTED_INDEXES: Final = """
 SELECT 1 FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
 WHERE t.type = 'table' AND t.rootpage AND (i.partial OR c.cid = -2
-OR upper(c.coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
+OR upper(c.coll) != 'BINARY'
 OR c.cid IN (SELECT cid FROM pragma_table_xinfo(t.name) WHERE hidden = 2))
 """
 #: SQLite has no codes for its findings. These are about the pages, and about a plain index.
@@ -57,7 +58,10 @@ def find_damage(
     findings = []
     try:
         if configure:
+            # SQLite calls a schema malformed that does not fit the functions from `configure`.
+            db.own("SELECT 1 FROM sqlite_schema LIMIT 1")
             db.configure(configure)
+        db.own("PRAGMA trusted_schema = ON")
         db.text_factory = lambda text: text.decode(errors="replace")
         db.own("PRAGMA ignore_check_constraints = ON")
         is_full = compares_indexes and not db.own(_COMPUTED_INDEXES)
@@ -65,7 +69,8 @@ def find_damage(
     except sqlite3.DatabaseError as error:
         if is_corruption(error):
             return str(error)
-        if error.sqlite_errorcode != sqlite3.SQLITE_CORRUPT_VTAB:
+        # The check computes generated columns and opens virtual tables. That fails on all members.
+        if error.sqlite_errorcode not in (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_CORRUPT_VTAB):
             raise
     matches = filter(None, (_DAMAGE.match(text) for (text,) in findings))
     return next((match[1] or match[2] for match in matches), "")

@@ -132,6 +132,22 @@ def test_a_write_of_another_program_during_the_start_is_kept(tmp_path: Path) -> 
     assert (tmp_path / "db").read_bytes() == before
 
 
+def test_a_file_in_utf_16_is_refused(tmp_path: Path) -> None:
+    bring(tmp_path / "db", f"PRAGMA encoding = 'UTF-16'; {TABLES}")
+    with pytest.raises(ConfigError, match="UTF-16"):
+        Garden(tmp_path / "db").applied_index()
+
+
+def test_a_viewer_of_the_file_is_named(tmp_path: Path) -> None:
+    bring(tmp_path / "db", f"PRAGMA journal_mode = WAL; {TABLES}; {ROWS}")
+    machine = Garden(tmp_path / "db")
+    with closing(sqlite3.connect(tmp_path / "db")) as viewer:
+        viewer.execute("SELECT * FROM plants").fetchall()
+        with pytest.raises(StorageError, match="Close it"):
+            machine.run("SELECT 1")
+    assert machine.run("SELECT name FROM plants") == [("orphan",)]
+
+
 class Statements(SqliteStateMachine):
     schema = TABLES
 

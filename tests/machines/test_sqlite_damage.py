@@ -15,6 +15,7 @@ import pytest
 from raftify import Raft, SqliteStateMachine
 from raftify.errors import QueryFailed, StateMachineError
 from raftify.machines import sqlite_file
+from raftify.machines.sqlite_damage import damage_in_snapshot
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import ProblemKind
 from tests.machines.test_sqlite import Sql
@@ -211,3 +212,24 @@ async def test_verify_finds_the_damage_that_an_earlier_release_has_saved(
             for path in (backup, str(data)):
                 code, _, errors = await cli.run("verify", path)
                 assert (code, bool(errors), "is damaged" in errors) == (expected,) * 3
+
+
+def by_unicode(db: sqlite3.Connection) -> None:
+    db.create_collation("NOCASE", lambda a, b: (a.lower() > b.lower()) - (a.lower() < b.lower()))
+
+
+@pytest.mark.parametrize(
+    ("script", "configure"),
+    [
+        ("CREATE INDEX i ON t (a COLLATE NOCASE)", by_unicode),
+        ("CREATE INDEX i ON t (f(a))", lambda db: db.create_function("f", 1, len)),
+        ("ALTER TABLE t ADD x TEXT AS (json_extract(a, '$.x'))", lambda _: None),
+    ],
+)
+def test_a_fault_of_each_member_is_no_damage(tmp_path: Path, script: str, configure: Any) -> None:
+    with closing(sqlite3.connect(tmp_path / "db")) as db:
+        db.create_function("f", 1, len, deterministic=True)
+        rows = "('Äb'), ('äa'), ('Öb'), ('öa'), ('')"
+        db.executescript(f"CREATE TABLE t (a); INSERT INTO t VALUES {rows}; {script}")
+    with (tmp_path / "db").open("rb") as snapshot:
+        assert damage_in_snapshot(snapshot, None, configure) == ""

@@ -163,10 +163,10 @@ def test_the_attribute_of_a_query_fails_no_entry() -> None:
     machine = Reports()
     with closing(machine.open_view()):
         assert machine.note_attributes() is None
-    find_change = machine.note_attributes()
+    note = machine.note_attributes()
     machine.mistakes += 1
-    assert find_change is not None
-    assert find_change() == "mistakes"
+    assert note is not None
+    assert note.find_change() == "mistakes"
 
 
 def test_a_class_with_local_attributes_keeps_its_calls_apart() -> None:
