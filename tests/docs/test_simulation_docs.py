@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -61,7 +60,7 @@ def test_the_example_explains_nondeterministic_apply() -> None:
     counter, test = load_example()
 
     def apply(self: Any, entry: Any) -> Any:
-        self.count += entry.amount + os.urandom(1)[0]
+        self.count += entry.amount + id(self)  # no check of the leader finds this
         return self.count
 
     counter.apply = apply
