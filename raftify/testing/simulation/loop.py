@@ -406,7 +406,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self.unhandled_errors.append(f"at {self.now:.6f} s: {context.get('message')}{detail}")
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        if not self._closed and not owner_has_exited(context.get("future")):
+        # After the run, the collector frees the tasks of unclosed clients at an arbitrary moment.
+        if not (self._closed or self._stopping or owner_has_exited(context.get("future"))):
             super().call_exception_handler(context)
 
 

@@ -226,6 +226,18 @@ def test_each_process_has_its_own_clock() -> None:
     assert log == [(1.0, 1.0), (1.75, 2.0), (2.25, 3.0), (2.5, 13.5), (4.5, 14.5)]
 
 
+def test_a_task_that_is_collected_after_the_run_is_no_error() -> None:
+    async def leave_a_task(loop: SimulatedLoop) -> None:
+        loop.create_task(asyncio.Event().wait())
+        await asyncio.sleep(1)
+
+    loop = SimulatedLoop()
+    loop.run_until_complete(leave_a_task(loop))
+    gc.collect()
+    loop.close()
+    assert loop.unhandled_errors == []
+
+
 def test_unhandled_errors_are_recorded() -> None:
     async def main(loop: SimulatedLoop) -> None:
         loop.call_soon(lambda: 1 / 0)
