@@ -15,6 +15,7 @@ Invariants:
 - An option takes precedence over a variable, and a variable over the profile.
 - The credentials in the profile are used together or not at all. If an option or a variable names a
   secret or a certificate file, or with `--insecure`, all files in the profile are ignored.
+- The text of a file name never makes it ADDR: `backup shop-14:30` writes the file `shop-14:30`.
 - The parser exits with an error where a wrong guess could select the wrong members. It also refuses
   a default address if `RAFTIFY_ADDRESS` and the file of `RAFTIFY_PROFILE` name different ones.
 - `--secret` is refused without printing its value, because other users can see the arguments.
@@ -34,7 +35,7 @@ from raftify.config.protection import SECRET_VARIABLES
 from raftify.errors import ConfigError
 from raftify.errors.arguments import user_path
 from raftify.errors.text import printable
-from raftify.peers import DEFAULT_PORT, split_addresses
+from raftify.peers import DEFAULT_PORT, Address, split_addresses, with_port
 
 #: The settings of a profile that are paths of credentials. Each setting, except `address`, has the
 #: name of its option in the parsed arguments.
@@ -43,7 +44,7 @@ _KEYS: Final = ("address", "url", "cluster_id", "server_name", *_PATHS)
 _CERTS_VARIABLE: Final = "RAFTIFY_TLS__DIRECTORY"
 #: Relative to `XDG_CONFIG_HOME`, by default `~/.config`.
 _DEFAULT_PROFILE: Final = "raftify/profile.toml"
-#: Matches an argument that is certainly an address, and no name: it has a port or a comma, or it is
+#: Matches an argument that can be ADDR before names of members: it has a port or a comma, or it is
 #: an IP address.
 _ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?|[\w.-]+,[^=/]+|(\d+(\.\d+){3}|\[[\w:.]+\])(,.*)?")
 
@@ -194,18 +195,24 @@ class ProfileParser(argparse.ArgumentParser):
     def _starts_with_address(self, args: list[str]) -> bool:
         """Return True if the first of `args` is ADDR. Exit if it can also be a name in a list.
 
-        `args` starts at the first positional argument. That argument is ADDR if it looks like an
-        address, or if the command has no other positional argument. A word such as "b" is ADDR if
-        another positional argument follows. A number, `ID=HOST:PORT` and a path for the next
-        parameter are not ADDR.
+        `args` starts at the first positional argument. Their number decides wherever it can: the
+        only argument of `backup` is FILE, whatever its text is. A number and `ID=HOST:PORT` are
+        never ADDR before another argument.
         """
         # The positional arguments of the command after ADDR.
         others = self._get_positional_actions()[1:]
-        if not args or not others or _ADDRESSES.fullmatch(args[0]):
+        if not args or not others:
             return bool(args)
-        following = args[1:][self._first_positional(args[1:]) :]
-        is_path = "/" in args[0] and ":" not in args[0] and others[0].type is Path
-        if not following or is_path or args[0].isdecimal() or "=" in args[0]:
+        given = self._count_positionals(args)
+        if given <= sum(each.nargs != "?" for each in others):
+            return False
+        if args[0].isdecimal() or "=" in args[0]:
+            return False
+        if others[0].type is Path and others[-1].nargs == "+":
+            return self._is_address_before_files(args[0])
+        if _ADDRESSES.fullmatch(args[0]):
+            return True
+        if given == 1:
             return False
         # A list of names follows ADDR, so the word can belong to either. After a wrong guess,
         # `member remove a b` or `member change a b` would remove the machine a.
@@ -213,6 +220,20 @@ class ProfileParser(argparse.ArgumentParser):
             self.error(
                 f"{args[0]!r} can be an address or a name: pass ADDR as host:port, also if the "
                 f"port is {DEFAULT_PORT}, and put `--` before the names"
+            )
+        return True
+
+    def _is_address_before_files(self, first: str) -> bool:
+        """Return True if `first` is ADDR, and not the first file of a list. Exit if it is both."""
+        try:
+            for address in split_addresses("ADDR", first):
+                Address.parse(with_port(address))
+        except ConfigError:
+            return False
+        if os.path.isfile(first):  # noqa: PTH113 - `Path.is_file` raises for a long name
+            self.error(
+                f"{first!r} can be ADDR or a file. If it is a file, write ./{first}. If it is "
+                f"ADDR, omit it and set {ADDRESS_VARIABLE} to it"
             )
         return True
 
@@ -226,7 +247,9 @@ class ProfileParser(argparse.ArgumentParser):
         """
         default: str = os.environ.get(ADDRESS_VARIABLE) or profile.get("address", "")
         if not default:
-            found = f" ({args[0]!r} is not taken as the address)" if args else ""
+            found = ""
+            if args:
+                found = f" ({args[0]!r} is taken as {self._get_positional_actions()[1].metavar})"
             self.error(
                 f"required: ADDR{found}. Pass host:port, set {ADDRESS_VARIABLE}, or write "
                 f'address = "host:port" into ~/.config/{_DEFAULT_PROFILE}'
@@ -237,6 +260,15 @@ class ProfileParser(argparse.ArgumentParser):
                 "them, or pass ADDR"
             )
         return default
+
+    def _count_positionals(self, args: list[str]) -> int:
+        """Return the number of positional arguments in `args`."""
+        count = 0
+        while (at := self._first_positional(args)) < len(args):
+            if "--" in args[:at]:
+                return count + len(args) - at
+            count, args = count + 1, args[at + 1 :]
+        return count
 
     def _first_positional(self, args: list[str]) -> int:
         """Return the index of the first positional argument, or `len(args)` if there is none."""

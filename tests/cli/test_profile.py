@@ -30,6 +30,19 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("status 7171", {"addresses": ["7171"]}),
         ("describe node c", {"addresses": ["c:7171"]}),
         ("backup c file", {"addresses": ["c:7171"]}),
+        ("backup shop-2027-01-05T14:30:00", {"path": Path("shop-2027-01-05T14:30:00")}),
+        ("backup shop-14:30 --timeout 3", {"path": Path("shop-14:30")}),
+        ("backup --keep 3 10.0.0.1", {"path": Path("10.0.0.1")}),
+        ("backup -- -shop,1", {"path": Path("-shop,1")}),
+        ("backup c:1 --json d:1", {"addresses": ["c:1"], "path": Path("d:1")}),
+        ("bug-report shop,eu", {"path": Path("shop,eu")}),
+        ("member remove rack,1", {"ids": ["rack,1"]}),
+        ("survivor c:1", {"logs": [Path("c:1")]}),
+        ("survivor c l/x", {"addresses": ["c:7171"], "logs": [Path("l/x")]}),
+        ("survivor l/c:1 l/d:1", {"logs": [Path("l/c:1"), Path("l/d:1")]}),
+        ("check-restore --history h shop.backup x", {"path": Path("shop.backup")}),
+        ("check-restore --history h T14:30:00 x y", {"path": Path("T14:30:00")}),
+        ("check-restore --history h c:1 f x", {"addresses": ["c:1"], "path": Path("f")}),
         ("member remove 10.0.0.1 -- x y", {"addresses": ["10.0.0.1:7171"], "ids": ["x", "y"]}),
         ("member promote c,d x", {"addresses": ["c:7171", "d:7171"], "ids": ["x"]}),
         ("member update c x=d", {"addresses": ["c:7171"], "members": [("x", "d:7171")]}),
@@ -140,6 +153,19 @@ def test_an_option_among_the_names_is_refused(
     with pytest.raises(SystemExit):
         make_parser().parse_args(command.split())
     assert "put the options before ADDR" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["shop.backup", "shop-14:30"])
+def test_a_file_that_can_be_the_address_is_refused(
+    profile: Path, name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(profile.parent)
+    Path(name).touch()
+    command = ["check-restore", "--history", "h"]
+    with pytest.raises(SystemExit):
+        make_parser().parse_args([*command, name, "x", "y"])
+    assert f"write ./{name}" in capsys.readouterr().err
+    assert make_parser().parse_args([*command, f"./{name}", "x", "y"]).path == Path(name)
 
 
 def test_without_a_default_address_the_first_argument_is_the_address() -> None:
