@@ -18,7 +18,12 @@ x-node: &node
   cap_drop: [ALL]
   secrets: [raftify]
   healthcheck:
-    test: [CMD, python, -Ic, "import urllib.request as r; r.urlopen('http://127.0.0.1:7180/readyz')"]
+    # Docker can put http_proxy into each container. The empty ProxyHandler ignores it.
+    test:
+      - CMD
+      - python
+      - -Ic
+      - import urllib.request as r; r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:7180/readyz')
     interval: 5s
     timeout: 5s
     start_period: 60s

@@ -39,7 +39,8 @@ class UrlNetwork:
             )
         self._url = url
         self._timeout = timeout
-        self._opener = urllib.request.build_opener(_NoRedirects)
+        # As with gRPC, `http_proxy` is ignored. It is meant for the internet, not for the nodes.
+        self._opener = urllib.request.build_opener(_NoRedirects, urllib.request.ProxyHandler({}))
 
     async def __call__(self, address: str, request: bytes) -> bytes:
         # In a shared pool, a frozen node would occupy all threads, and delay the exit.
