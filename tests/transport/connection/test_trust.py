@@ -18,6 +18,7 @@ from raftify.transport.connection.rpc_errors import (
     classify_connection_error,
     classify_socket_error,
     is_tls_failure,
+    unresolved,
 )
 from raftify.transport.connection.trust import identify, uses_tls
 from raftify.transport.interface import CallerRole, VerifiedCaller
@@ -103,11 +104,6 @@ def test_with_tls(details: str, kind: type[TransportError], message: str) -> Non
         ("connect failed: error: Network is unreachable", "the machine or the network is down"),
         ("Failed to connect to remote host: Timeout occurred: FD shutdown", "no response"),
         ("getsockopt(SO_ERROR): Connection timed out", "no response"),
-        (
-            "errors resolving x:1: [field:hostname lookup error:address lookup failed for x:1]",
-            "host name cannot be resolved",
-        ),
-        ("DNS resolution failed for x.invalid:1: C-ares status is not", "cannot be resolved"),
         ("Failed parsing HTTP/2 (Expected SETTINGS frame)", "another program listens"),
     ],
 )
@@ -142,7 +138,6 @@ def _not_verified(code: int, message: str = "other words") -> ssl.SSLError:
         (ConnectionRefusedError(), "Connection refused"),
         (TimeoutError(), "Connection timed out"),
         (OSError(errno.EHOSTUNREACH, "Connect call failed"), "No route to host"),
-        (socket.gaierror(socket.EAI_NONAME, "other words"), "DNS resolution failed"),
         (ValueError("an unknown error"), "an unknown error"),
     ],
 )
@@ -156,6 +151,11 @@ def test_an_error_of_a_socket_is_described_like_that_of_grpc(
         str(expected),
         expected.reason,
     )
+
+
+def test_an_unknown_name_has_one_description() -> None:
+    error = socket.gaierror(socket.EAI_NONAME, "other words")
+    assert str(classify_socket_error(error, "there", TLS)) == str(unresolved("there"))
 
 
 def test_the_code_tells_why_a_certificate_is_not_valid() -> None:
