@@ -4,6 +4,7 @@ They use only what a base class of a program could use. The files, in the order 
 
     dataclass.py            `DataclassStateMachine`, for a state in memory
     dataclass_classes.py    the classes of such a state, and the parts of each value
+    dataclass_models.py     the models of pydantic in such a state
     dataclass_snapshot.py   its snapshot
     dataclass_text.py       its text, for the digest
     dataclass_parts.py      its division into parts that are quick to read

@@ -13,6 +13,7 @@ from typing import Any
 
 from raftify.errors import ConfigError
 from raftify.machines.dataclass_classes import COLLECTIONS, CONVERSIONS, SINGLE_VALUES, StateClasses
+from raftify.machines.dataclass_models import FIELDS_SET
 
 
 def copy_of(classes: StateClasses, result: object) -> Any:
@@ -42,6 +43,10 @@ def _copy(value: Any, classes: StateClasses, copies: dict[int, Any]) -> Any:
         else:
             split, join = CONVERSIONS[kind]
             twin = join([_copy(part, classes, copies) for part in split(value)])
+    elif kind in classes.fields and hasattr(value, FIELDS_SET):
+        twin = copy(value)  # it has its own `model_fields_set`
+        for name, part in vars(value).items():
+            vars(twin)[name] = _copy(part, classes, copies)
     elif kind in classes.fields and kind is not classes.root and not isinstance(value, Enum):
         twin = object.__new__(kind)
         for name in classes.fields[kind]:

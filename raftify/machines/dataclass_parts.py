@@ -34,6 +34,7 @@ from raftify.machines.dataclass_classes import (
     StateClasses,
     constant_defaults,
 )
+from raftify.machines.dataclass_models import FIELDS_SET, create_model, is_model
 from raftify.machines.dataclass_text import StateText
 
 #: The result of a step that leads to no item.
@@ -133,6 +134,8 @@ class StateParts:
         defaults = self._defaults[kind]
         self.work += 3
         for name, part in zip(self._classes.fields[kind], self._classes.parts(record), strict=True):
+            if name == FIELDS_SET:
+                continue
             text = self._text_if_small(part)
             default, default_text = defaults.get(name, (MISSING, ""))
             if text != default_text or (text is None and part != default):
@@ -213,12 +216,17 @@ class StateParts:
         kind, written = kinds[0], parts[0]
         if issubclass(kind, Enum):
             return kind[written["name"]]
+        values = {
+            field: self.decode_step(written[field])
+            if field in written
+            else constant_defaults(kind)[field]()
+            for field in self._classes.fields[kind]
+        }
+        if is_model(kind):
+            return create_model(kind, values)
         key: object = object.__new__(kind)
-        for field in self._classes.fields[kind]:
-            if field in written:
-                object.__setattr__(key, field, self.decode_step(written[field]))
-            else:
-                object.__setattr__(key, field, constant_defaults(kind)[field]())
+        for field, value in values.items():
+            object.__setattr__(key, field, value)
         return key
 
 
