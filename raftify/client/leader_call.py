@@ -79,7 +79,7 @@ def record_error(endpoints: EndpointTracker, error: RaftifyError, address: str) 
     # Any other error concerns only its request, so the tracker does not record it.
     if address and (is_temporary or isinstance(error, OutcomeUnknown)):
         endpoints.record_failed_request(address, error)
-        if isinstance(error, NodeStopped) or error.reason is ErrorReason.NODE_STOPPED:
+        if isinstance(error, NodeStopped) or error._reason is ErrorReason.NODE_STOPPED:
             endpoints.mark_stopping(address)
         if isinstance(error, DeadlineExceeded):
             endpoints.mark_silent(address)  # calls with more time can still wait for this node

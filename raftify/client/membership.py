@@ -515,6 +515,6 @@ class MembershipChanges(ABC):
                 with EarlierEffect("the new members were added"), naming_timeout(timeout):
                     return await send(timeout=deadline.remaining(minimum=0.001))
             except OutcomeUnknown as error:
-                if error.reason is not ErrorReason.CHANGE_INTERRUPTED or not deadline.remaining():
+                if error._reason is not ErrorReason.CHANGE_INTERRUPTED or not deadline.remaining():
                     raise
                 is_repetition = True

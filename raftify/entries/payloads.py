@@ -12,8 +12,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from raftify.entries.outcomes import for_caller
 from raftify.entries.typed import decode_result, result_codec
-from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError
+from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError, RejectEntry
 from raftify.state_machine import AbstractLogEntry
 from raftify.wire.raft_service_pb2 import ProposeArgs
 
@@ -55,10 +56,11 @@ def payloads(requests: Sequence[object]) -> list[bytes]:
 
 
 def decode_results(requests: Sequence[object], outcomes: list[Any]) -> None:
-    """Decode the outcomes of those `requests` that are entries, in place."""
+    """Decode the outcomes of those `requests` that are entries, and each rejection, in place."""
     for position, request in enumerate(requests):
-        if isinstance(request, AbstractLogEntry):
-            outcome = outcomes[position]
+        if type(outcome := outcomes[position]) is RejectEntry:
+            outcomes[position] = for_caller(outcome)
+        elif isinstance(request, AbstractLogEntry):
             try:
                 if isinstance(outcome, LocalApplyPending):
                     outcome.result = decode_result(request, outcome.result)
@@ -81,7 +83,7 @@ def only_results(outcomes: list[Any]) -> list[Any]:
     is_common = all(type(outcome) is type(first) for outcome in outcomes)
     if is_common and isinstance(first, LocalApplyPending):
         raise LocalApplyPending(str(first), result=[vars(error)["result"] for error in errors])
-    if is_common:
+    if is_common or all(isinstance(outcome, RejectEntry) for outcome in outcomes):
         raise first
     raise OutcomeUnknown(
         f"{len(errors)} of {len(outcomes)} entries have failed, and the others have taken effect. "

@@ -146,10 +146,10 @@ def test_an_error_of_a_socket_is_described_like_that_of_grpc(
 ) -> None:
     found = classify_socket_error(error, "there", TLS)
     expected = classify_connection_error(details, "there", TLS)
-    assert (type(found), str(found), found.reason) == (
+    assert (type(found), str(found), found._reason) == (
         type(expected),
         str(expected),
-        expected.reason,
+        expected._reason,
     )
 
 
