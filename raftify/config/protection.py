@@ -11,7 +11,7 @@ A class that starts a node or a client passes its `secret` and `insecure` throug
    RAFTIFY_INSECURE.
 3. For a node, `check_protected` checks the addresses. For example, a node without a secret or
    certificates may use 127.0.0.1:7171. With 10.0.0.1:7171 it gets a ConfigError, or only a warning
-   if `insecure` is set.
+   if `insecure` is set. On loopback, `is_private` says whether it refuses other users.
 
 The first two functions never modify their argument, and no function asks a name server.
 """
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
+import sys
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
@@ -117,6 +118,12 @@ def check_protected(config: Config, addresses: Iterable[str]) -> str:
         f"insecure=True or --insecure, or run `export {INSECURE_VARIABLE}=1`. See "
         "docs/operations/security.md"
     )
+
+
+def is_private(config: Config) -> bool:
+    """Return True if a node serves only its own user and root, because callers prove nothing."""
+    needs_proof = config.tls is not None and config.tls.require_client_cert
+    return sys.platform == "linux" and not needs_proof and not config.insecure
 
 
 def is_loopback(host: str) -> bool:
