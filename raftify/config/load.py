@@ -11,6 +11,7 @@ problems, so that one run of the program shows all of them.
 
 from __future__ import annotations
 
+import os
 import re
 import tomllib
 from collections.abc import Mapping
@@ -32,8 +33,9 @@ PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
 _NO_SETTINGS: Final = (ADDRESS_VARIABLE, PROFILE_VARIABLE)
 #: Separates a table from its setting in a variable name: RAFTIFY_RAFT_CONFIG__ELECTION_TICK.
 _TABLE_SEPARATOR: Final = "__"
-#: Variables such as RAFTIFY_SERVICE_HOST, which Kubernetes sets in every container if a Kubernetes
-#: service is named "raftify". The pattern matches the part after the prefix.
+#: For a Service named "raftify-metrics", Kubernetes sets RAFTIFY_METRICS_SERVICE_HOST and other
+#: variables in every container. The pattern matches the part after the name of the Service.
+_SERVICE_HOST: Final = "SERVICE_HOST"
 _KUBERNETES_SERVICE: Final = re.compile(
     r"SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?"
 )
@@ -56,15 +58,19 @@ def read_toml(path: str | Path) -> dict[str, Any]:
     """
     file = user_path("the TOML file", path)
     try:
-        return tomllib.loads(file.read_text(encoding="utf-8"))
+        return tomllib.loads(file.read_text(encoding="utf-8-sig"))
     except OSError as error:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error
-    except ValueError as error:  # also for invalid UTF-8, and for a number with too many digits
+    except UnicodeError:
+        raise ConfigError(f"{path} is not valid TOML: save it as UTF-8") from None
+    except ValueError as error:  # also for a number with too many digits
         raise ConfigError(f"{path} is not valid TOML: {error}") from error
 
 
 def read_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     """Return the variables that start with RAFTIFY_, as nested tables of strings.
+
+    White space around a value is removed. A shell leaves "\\r" there if its file has CRLF.
 
     Raises:
         ConfigError: `environment` is invalid, or a setting is both a value and a table.
@@ -75,13 +81,8 @@ def read_environment(environment: Mapping[str, str]) -> dict[str, Any]:
         # The value is not shown, because it can contain the secret.
         raise TypeError("environment must be a mapping of strings, like os.environ")
     result: dict[str, Any] = {}
-    for variable in sorted(environment):
-        name = variable.removeprefix(_PREFIX)
-        if not variable.startswith(_PREFIX) or _KUBERNETES_SERVICE.fullmatch(name):
-            continue
-        if variable in _NO_SETTINGS:
-            continue
-        *parents, setting = name.lower().split(_TABLE_SEPARATOR)
+    for variable in _setting_variables(environment):
+        *parents, setting = variable.removeprefix(_PREFIX).lower().split(_TABLE_SEPARATOR)
         table: Any = result
         for parent in parents:
             table = table.setdefault(parent, {}) if isinstance(table, dict) else table
@@ -90,8 +91,26 @@ def read_environment(environment: Mapping[str, str]) -> dict[str, Any]:
                 f"{variable} and another variable set the same setting, once as a value and once "
                 "as a table: remove one of them"
             )
-        table[setting] = environment[variable]
+        table[setting] = environment[variable].strip()
     return result
+
+
+def _setting_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the names with the prefix, except those of clients and of Kubernetes."""
+    names = sorted(name for name in environment if name.startswith(_PREFIX))
+    services = [name.removesuffix(_SERVICE_HOST) for name in names if name.endswith(_SERVICE_HOST)]
+    links = {
+        name
+        for service in (_PREFIX, *services)
+        for name in names
+        if name.startswith(service) and _KUBERNETES_SERVICE.fullmatch(name, len(service))
+    }
+    return [name for name in names if name not in links and name not in _NO_SETTINGS]
+
+
+def read_variable(name: str) -> str:
+    """Return a variable of the process without the white space around it; "" if it is not set."""
+    return os.environ.get(name, "").strip()
 
 
 def deep_merge(base: Mapping[str, Any], override: Mapping[str, Any]) -> dict[str, Any]:
@@ -165,7 +184,7 @@ def parse_text(kind: type, text: str, name: str) -> object:
             return text.lower() in _TRUE
         raise ConfigError(f"{name} must be true or false, not {text!r}")
     try:
-        return kind(text.replace("_", "") if kind is int else text)
+        return kind(text)
     except ValueError:
         raise ConfigError(f"{name} must be {_type_name(kind)}, not {text!r}") from None
 

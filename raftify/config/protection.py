@@ -19,14 +19,13 @@ The first two functions never modify their argument, and no function asks a name
 from __future__ import annotations
 
 import ipaddress
-import os
 import sys
 from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
 from raftify.config.config import Config
-from raftify.config.load import parse_text
+from raftify.config.load import parse_text, read_variable
 from raftify.config.secret import Secret, Secrets, SecretTls, choose_secrets, parse_secrets
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool
@@ -79,14 +78,14 @@ def with_environment(config: Config) -> Config:
         return config
     if config.tls is None and (secrets := secrets_of_environment()):
         return replace(config, secret=secrets)
-    if parse_text(bool, os.environ.get(INSECURE_VARIABLE) or "0", INSECURE_VARIABLE):
+    if parse_text(bool, read_variable(INSECURE_VARIABLE) or "0", INSECURE_VARIABLE):
         return replace(config, insecure=True)
     return config
 
 
 def secrets_of_environment() -> tuple[Secret, ...] | None:
     """Return the secrets that the variables name, if any. Raises ConfigError if one is invalid."""
-    secret, file = (Secret(os.environ.get(name, "")) for name in SECRET_VARIABLES)
+    secret, file = (Secret(read_variable(name)) for name in SECRET_VARIABLES)
     return choose_secrets(secret, str(file), SECRET_VARIABLES)
 
 

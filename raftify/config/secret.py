@@ -43,6 +43,8 @@ BLOCK_WARNING: Final = (
 _RANDOM_BYTES: Final = 32
 _CHECKSUM_BYTES: Final = 3
 _BASE32: Final = re.compile(r"[a-z2-7]{56}")
+#: A byte order mark separates secrets, too. `$(cat FILE)` keeps the one that an editor has written.
+_WORD: Final = re.compile(r"[^\s,\ufeff]+")
 #: Only this much of a secret file is read. No list of secrets is longer, and a wrong path can name
 #: a device without an end, such as /dev/zero.
 _MAX_FILE_BYTES: Final = 1 << 16
@@ -78,7 +80,7 @@ def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
     texts = [given] if isinstance(given, str) else given
     if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
         raise TypeError(f"{source} must be a string or a list of strings")
-    found = tuple(Secret(word) for text in texts for word in text.replace(",", " ").split())
+    found = tuple(Secret(word) for text in texts for word in _WORD.findall(text))
     if not found:
         raise ConfigError(f"{source} is empty: create a secret with `raftify-cli secret`")
     for number, secret in enumerate(found, 1):
@@ -111,10 +113,12 @@ def read_secret_file(path: object, source: str) -> tuple[Secret, ...]:
         raise ConfigError(f"{source} must be the path of a file that contains the secret")
     secret_file = user_path(source, path)
     try:
-        with secret_file.open(encoding="utf-8-sig", errors="replace") as file:
+        with secret_file.open(encoding="utf-8") as file:
             content = Secret(file.read(_MAX_FILE_BYTES))
     except OSError as error:
         raise ConfigError(f"{source}: cannot read {path}: {error.strerror}") from None
+    except UnicodeError:  # `>` of Windows PowerShell writes UTF-16
+        raise ConfigError(f"{source}: cannot read {path}: save it as UTF-8") from None
     return parse_secrets(content, f"the secret in {path}")
 
 

@@ -15,7 +15,7 @@ from tests.support.machines import Tally
 
 Addresses = Callable[..., list[str]]
 #: Values of `cluster` with an empty address.
-EMPTY = ["", [], "a:1,,b:1", "a:1,", ","]
+EMPTY = ["", [], "a:1,,b:1", "a:1,", ",", "\n", "a:1,\n,b:1"]
 
 
 def of_blocking_client(*cluster: Any) -> list[str]:
@@ -45,11 +45,32 @@ def test_a_string_with_commas_names_several_members(
     assert addresses("a:1,[::1]:2, b:3") == ["a:1", "[::1]:2", "b:3"]
 
 
+@pytest.mark.parametrize("addresses", [*CLIENTS, of_node])
+@pytest.mark.parametrize(
+    "cluster",
+    [
+        "a:1,b:2\n",
+        "\ufeffa:1\r\n\r\nb:2\r\n",
+        " a:1 ,\n\tb:2\r",
+        "a:1,\xa0b:2",
+        ["\ufeffa:1\r\n", " b:2"],
+    ],
+)
+def test_a_list_as_editors_save_it(addresses: Addresses, cluster: object) -> None:
+    assert addresses(cluster) == ["a:1", "b:2"]
+
+
+def test_a_space_separates_no_addresses() -> None:
+    """With "$A $B $C", a variable that is not set would silently omit a member."""
+    with pytest.raises(ConfigError, match="Commas separate"):
+        of_node("a:1 b:2")
+
+
 @pytest.mark.parametrize("addresses", [*CLIENTS, of_command])
 def test_the_variable_is_the_default_of_clients(
     addresses: Addresses, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("RAFTIFY_ADDRESS", "a:1, b")
+    monkeypatch.setenv("RAFTIFY_ADDRESS", "a:1, b\r")
     assert addresses() == ["a:1", "b:7171"]
 
 

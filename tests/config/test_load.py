@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftify import Config, InitialRole, Peer, Peers, RaftConfig
+from raftify.config.protection import with_environment
+from raftify.config.secret import generate_secret
 from raftify.core import ReadOnlyOption
 from raftify.errors import ConfigError, StorageError
 from raftify.storage.lmdb.storage import LmdbStorage
@@ -83,6 +85,53 @@ def test_variables_of_kubernetes_services_are_ignored() -> None:
     assert Config.load(environment=links) == Config()
     with pytest.raises(ConfigError, match="service_hosts"):
         Config.load(environment={"RAFTIFY_SERVICE_HOSTS": "10.0.0.7"})
+
+
+@pytest.mark.parametrize("service", ["METRICS", "TLS", "SECRET", "A__B", "WEB_SERVICE", "PORT_1"])
+def test_a_service_can_have_any_name_with_the_prefix(service: str) -> None:
+    ends = ("SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_HTTP", "PORT", "PORT_80_TCP_ADDR")
+    links = {f"RAFTIFY_{service}_{end}": "80" for end in ends}
+    assert Config.load(environment={**links, "RAFTIFY_CLUSTER_ID": "a"}) == Config(cluster_id="a")
+    with pytest.raises(ConfigError, match="http_port"):  # there is no such Service
+        Config.load(environment={**links, "RAFTIFY_HTTP_PORT": "80"})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_a_file_of_another_editor(tmp_path: Path, encoding: str, newline: str) -> None:
+    expected = Config.load(path := write_file(tmp_path, FILE), environment={})
+    path.write_text(FILE.strip(), encoding, newline=newline)
+    assert Config.load(path, environment={}) == expected
+
+
+def test_a_file_in_utf16_is_refused_with_that_cause(tmp_path: Path) -> None:
+    (path := tmp_path / "file").write_text(FILE, "utf-16")
+    with pytest.raises(ConfigError, match="save it as UTF-8"):
+        Config.load(path, environment={})
+    with pytest.raises(ConfigError, match="save it as UTF-8"):
+        Config.load(environment={"RAFTIFY_SECRET_FILE": str(path)})
+
+
+@pytest.mark.parametrize("end", ["\r", "\n", " "])
+def test_white_space_after_a_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    secret = generate_secret()
+    (tmp_path / "secret").write_text(secret)
+    variables = {
+        "CLUSTER_ID": "shop",
+        "INSECURE": "false",
+        "LOG_DIR": tmp_path,
+        "SNAPSHOT_ENTRIES": "",
+        "RAFT_CONFIG__READ_ONLY_OPTION": "safe",
+        "SECRET": "",
+        "SECRET_FILE": tmp_path / "secret",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(f"RAFTIFY_{name}", f"{value}{end}")
+    assert Config.load() == Config(cluster_id="shop", log_dir=tmp_path, secret=secret)
+    assert with_environment(Config()) == Config(secret=secret)
+    assert Config(secret=f"\ufeff{secret}{end}") == Config(secret=secret)
 
 
 def test_environment_takes_precedence_over_the_file(tmp_path: Path) -> None:
