@@ -31,6 +31,8 @@ _PREFIX: Final = "RAFTIFY_"
 ADDRESS_VARIABLE: Final = "RAFTIFY_ADDRESS"
 PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
 _NO_SETTINGS: Final = (ADDRESS_VARIABLE, PROFILE_VARIABLE)
+#: A setting that nodes and clients also read without `Config.load`.
+CLUSTER_ID_VARIABLE: Final = "RAFTIFY_CLUSTER_ID"
 #: Separates a table from its setting in a variable name: RAFTIFY_RAFT_CONFIG__ELECTION_TICK.
 _TABLE_SEPARATOR: Final = "__"
 #: For a Service named "raftify-metrics", Kubernetes sets RAFTIFY_METRICS_SERVICE_HOST and other

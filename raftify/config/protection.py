@@ -8,7 +8,7 @@ A class that starts a node or a client passes its `secret` and `insecure` throug
 1. `with_arguments` puts the arguments of the call into the `Config`.
 2. `with_environment` adds RAFTIFY_SECRET or RAFTIFY_SECRET_FILE, but only if the program has set no
    secret, no certificates and no `insecure`. If it takes no secret from the environment, it reads
-   RAFTIFY_INSECURE.
+   the variables of `tls` under the same condition, and RAFTIFY_INSECURE.
 3. For a node, `check_protected` checks the addresses. For example, a node without a secret or
    certificates may use 127.0.0.1:7171. With 10.0.0.1:7171 it gets a ConfigError, or only a warning
    if `insecure` is set. On loopback, `is_private` says whether it refuses other users.
@@ -19,6 +19,7 @@ The first two functions never modify their argument, and no function asks a name
 from __future__ import annotations
 
 import ipaddress
+import os
 import sys
 from collections.abc import Iterable
 from dataclasses import replace
@@ -35,6 +36,7 @@ __all__ = ["SECRET_VARIABLES", "Secrets", "check_protected", "with_arguments", "
 
 SECRET_VARIABLES: Final = ("RAFTIFY_SECRET", "RAFTIFY_SECRET_FILE")
 INSECURE_VARIABLE: Final = "RAFTIFY_INSECURE"
+_TLS_PREFIX: Final = "RAFTIFY_TLS__"
 
 _ADVICE: Final = (
     "Run `raftify-cli secret --output raftify.secret` once, copy the file to each node and client, "
@@ -64,11 +66,11 @@ def with_arguments(
 
 
 def with_environment(config: Config) -> Config:
-    """Return `config`, or a copy with the secret or `insecure` from the environment variables.
+    """Return `config`, or a copy with the secret, `tls` or `insecure` from the environment.
 
-    The settings of the program take precedence: with `secret`, `tls` or `insecure`, the secret of
-    the environment is not used. A simulation does not call this function, so the variables do not
-    affect it.
+    The settings of the program take precedence: with `secret`, `tls` or `insecure`, the secret and
+    the certificates of the environment are not used. A simulation does not call this function, so
+    the variables do not affect it.
 
     Raises:
         ConfigError: a variable is invalid.
@@ -78,6 +80,9 @@ def with_environment(config: Config) -> Config:
         return config
     if config.tls is None and (secrets := secrets_of_environment()):
         return replace(config, secret=secrets)
+    tls = {name: read_variable(name) for name in os.environ if name.startswith(_TLS_PREFIX)}
+    if config.tls is None and any(tls.values()):
+        config = replace(config, tls=Config.load(environment=tls).tls)
     if parse_text(bool, read_variable(INSECURE_VARIABLE) or "0", INSECURE_VARIABLE):
         return replace(config, insecure=True)
     return config

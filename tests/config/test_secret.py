@@ -38,6 +38,16 @@ def tls() -> TlsConfig:
     return TlsConfig(directory="certs/alpha")
 
 
+def test_the_variables_of_tls_work_without_load(
+    tls: TlsConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTIFY_TLS__DIRECTORY", "certs/alpha")
+    assert with_environment(Config()).tls == tls
+    assert with_environment(Config(insecure=True)).tls is None
+    monkeypatch.setenv("RAFTIFY_SECRET", OLD)
+    assert with_environment(Config()) == Config(secret=OLD)
+
+
 @pytest.mark.parametrize(
     ("secret", "message"),
     [

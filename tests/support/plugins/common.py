@@ -52,7 +52,7 @@ async def node(tmp_path: Path) -> AsyncIterator[LocalNode]:
 @pytest.fixture(autouse=True, scope="session")
 def _no_profile() -> None:
     """A command without an address must not reach the developer's own cluster."""
-    for name in ("ADDRESS", "SECRET", "SECRET_FILE", "INSECURE"):
+    for name in ("ADDRESS", "CLUSTER_ID", "SECRET", "SECRET_FILE", "INSECURE", "TLS__DIRECTORY"):
         os.environ.pop(f"RAFTIFY_{name}", None)
     os.environ["RAFTIFY_PROFILE"] = os.devnull
 

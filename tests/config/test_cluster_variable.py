@@ -1,0 +1,52 @@
+"""RAFTIFY_CLUSTER_ID works without `Config.load`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftify import Config, LmdbStorage, MemStorage, Raft, create_client
+from raftify.errors import StorageIdentityMismatch, TransportError
+from tests.support.machines import Tally
+from tests.support.ports import free_address
+
+pytestmark = pytest.mark.real
+
+
+async def test_a_client_does_not_write_to_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTIFY_CLUSTER_ID", "shop")
+    address, bank = free_address(), Config(cluster_id="bank")
+    async with Raft.bootstrap(1, address, MemStorage(), Tally(), bank):
+        for config in (None, Config(proposal_timeout=5)):
+            async with create_client(address, config=config) as client:
+                with pytest.raises(TransportError):
+                    await client.propose(b"a")
+        async with create_client(address, cluster_id="bank") as client:
+            assert await client.propose(b"a") == b"a:1"
+        async with create_client(address, config=bank) as client:
+            assert await client.propose(b"a") == b"a:2"
+
+
+async def name_after_start(directory: Path, address: str) -> str:
+    async with (
+        Raft.bootstrap(1, address, LmdbStorage.create(directory), Tally()) as raft,
+        create_client(address, cluster_id=raft._node.config.cluster_id) as client,
+    ):
+        return (await client.get_cluster_view()).cluster_id
+
+
+async def test_a_node_takes_the_name_unless_its_log_has_the_default(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    address = free_address()
+    assert await name_after_start(tmp_path / "old", address) == "default"
+    monkeypatch.setenv("RAFTIFY_CLUSTER_ID", "shop\r")
+    assert await name_after_start(tmp_path / "new", address) == "shop"
+    assert await name_after_start(tmp_path / "new", address) == "shop"
+    assert "RAFTIFY_CLUSTER_ID" not in caplog.text
+    assert await name_after_start(tmp_path / "old", address) == "default"
+    assert "RAFTIFY_CLUSTER_ID" in caplog.text
+    monkeypatch.setenv("RAFTIFY_CLUSTER_ID", "bank")
+    with pytest.raises(StorageIdentityMismatch):
+        await name_after_start(tmp_path / "new", address)
