@@ -30,7 +30,13 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from raftify.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
+from raftify.config.load import (
+    ADDRESS_VARIABLE,
+    CLUSTER_ID_VARIABLE,
+    PROFILE_VARIABLE,
+    read_toml,
+    read_variable,
+)
 from raftify.config.protection import SECRET_VARIABLES
 from raftify.errors import ConfigError
 from raftify.errors.arguments import user_path
@@ -57,7 +63,7 @@ def _read_profile() -> dict[str, Any]:
     Raises:
         ConfigError: the file cannot be read, or has an unknown or invalid setting.
     """
-    chosen = os.environ.get(PROFILE_VARIABLE)
+    chosen = read_variable(PROFILE_VARIABLE)
     default = f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/{_DEFAULT_PROFILE}"
     try:
         path = user_path(PROFILE_VARIABLE, chosen or default, absolute=False)
@@ -117,10 +123,11 @@ class ProfileParser(argparse.ArgumentParser):
             args = self._with_address(args, profile)
         parsed, rest = super().parse_known_args(args, namespace)
         # The options take precedence over the variables, and the variables over the profile.
-        has_secret = any(map(os.environ.get, SECRET_VARIABLES))
+        parsed.cluster_id = parsed.cluster_id or read_variable(CLUSTER_ID_VARIABLE)
+        has_secret = any(map(read_variable, SECRET_VARIABLES))
         # True if an option selects the kind of protection.
         is_chosen = parsed.insecure or parsed.secret_file is not None or parsed.certs is not None
-        if not is_chosen and (directory := os.environ.get(_CERTS_VARIABLE)):
+        if not is_chosen and (directory := read_variable(_CERTS_VARIABLE)):
             if has_secret:
                 self.error(f"the environment has a secret and {_CERTS_VARIABLE}: unset one of them")
             parsed.certs = Path(directory)
@@ -149,7 +156,7 @@ class ProfileParser(argparse.ArgumentParser):
     def _with_address(self, args: list[str], profile: dict[str, Any]) -> list[str]:
         """Return `args` with the default address inserted, unless they have an address."""
         at = self._first_positional(args)
-        has_default = os.environ.get(ADDRESS_VARIABLE) or profile.get("address")
+        has_default = read_variable(ADDRESS_VARIABLE) or profile.get("address")
         is_name = has_default and self._is_name(args, at)
         if not is_name and self._starts_with_address(args[at:]):
             return args
@@ -245,7 +252,7 @@ class ProfileParser(argparse.ArgumentParser):
 
         `args` starts at the first positional argument.
         """
-        default: str = os.environ.get(ADDRESS_VARIABLE) or profile.get("address", "")
+        default: str = read_variable(ADDRESS_VARIABLE) or profile.get("address", "")
         if not default:
             found = ""
             if args:
@@ -254,7 +261,7 @@ class ProfileParser(argparse.ArgumentParser):
                 f"required: ADDR{found}. Pass host:port, set {ADDRESS_VARIABLE}, or write "
                 f'address = "host:port" into ~/.config/{_DEFAULT_PROFILE}'
             )
-        if os.environ.get(PROFILE_VARIABLE) and profile.get("address", default) != default:
+        if read_variable(PROFILE_VARIABLE) and profile.get("address", default) != default:
             self.error(
                 f"{ADDRESS_VARIABLE} differs from the address in {PROFILE_VARIABLE}: unset one of "
                 "them, or pass ADDR"

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftify import Config, LmdbStorage, MemStorage, Raft, create_client
+from raftify.cli.main import make_parser
 from raftify.errors import StorageIdentityMismatch, TransportError
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -26,6 +27,12 @@ async def test_a_client_does_not_write_to_another_cluster(monkeypatch: pytest.Mo
             assert await client.propose(b"a") == b"a:1"
         async with create_client(address, config=bank) as client:
             assert await client.propose(b"a") == b"a:2"
+
+
+def test_the_cli_reads_it_unless_it_has_the_option(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTIFY_CLUSTER_ID", "shop\r")
+    assert make_parser().parse_args(["status", "a:1"]).cluster_id == "shop"
+    assert make_parser().parse_args(["status", "a:1", "--cluster-id=b"]).cluster_id == "b"
 
 
 async def name_after_start(directory: Path, address: str) -> str:
