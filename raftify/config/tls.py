@@ -5,7 +5,8 @@ files in advance, and names the mistake. `problems` has the checks for each prog
 expired certificate or a key that does not match it. `problems_for_node` has the additional ones for
 a node, and `role_warning` finds settings that work but give too many rights. The standard library
 verifies a certificate only in a TLS handshake, so the checks perform a handshake of the certificate
-with itself, in memory.
+with itself, in memory. That uses OpenSSL. gRPC uses BoringSSL, which supports fewer kinds of keys,
+so the keys are checked separately.
 
 The DNS names in a certificate decide its role and its machine name. For example,
 `TlsConfig(directory="certs/alpha")` sets `node_name` to "{name}.member.raftify". A certificate with
@@ -59,6 +60,10 @@ ROLE_DOMAINS: Final = {
 #: A machine name in a certificate. TLS ignores case, so only one spelling is valid.
 MACHINE_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 _DNS_NAME: Final = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*", re.IGNORECASE)
+#: The keys that gRPC supports in a handshake, and in the signature of a certificate. Each is the
+#: name of a curve, or the OID of another algorithm: here those of RSA and Ed25519.
+_OWN_KEYS: Final = ("secp256r1", "secp384r1", "1.2.840.113549.1.1.1")
+_ISSUER_KEYS: Final = (*_OWN_KEYS, "secp224r1", "secp521r1", "1.3.101.112")
 _Path = str | Path
 
 
@@ -70,8 +75,9 @@ class TlsConfig:
 
     The other settings are for certificates of your own authority. Both sides of a connection show a
     certificate and verify the other one with `ca_cert`. The DNS names in a certificate decide its
-    role; see docs/operations/security.md. The certificate of a node must also contain
-    the host name or IP address at which it is called, unless `server_name_override` is set.
+    role; see docs/operations/security.md. A node rejects a certificate for which no setting names a
+    role. The certificate of a node must also contain the host name or IP address at which it is
+    called, unless `server_name_override` is set.
 
     The files can be replaced while the program runs; new connections use the new ones. `Config`
     checks all settings and files when it is created. Relative paths refer to the working directory
@@ -95,12 +101,11 @@ class TlsConfig:
             not contain host names.
         node_name: template for the DNS name that identifies each machine, for example
             "{name}.member.example.org". Only such certificates can join and send Raft messages, and
-            a node takes its `name` from its certificate. If empty, every certificate has all roles.
+            a node takes its `name` from its certificate. A node needs this setting, unless
+            `require_client_cert` is off.
         admin_names: DNS names of administrators. They can change the membership, transfer
-            leadership, take snapshots and read the complete state. A name may start with `*.`. If
-            this and `client_names` are empty, certificates without another role are administrators.
+            leadership, take snapshots and read the complete state. A name may start with `*.`.
         client_names: DNS names of clients, which can propose and query. A name may start with `*.`.
-            If this is not empty, certificates without a role are rejected.
         read_only_names: DNS names of clients that can only query. A name may start with `*.`.
     """
 
@@ -167,10 +172,6 @@ class TlsConfig:
         """Return advice if the settings of a node do not separate the roles; else ""."""
         if not self.require_client_cert:
             problem = "require_client_cert is off, so anyone can join and administer the cluster"
-        elif not self.node_name:
-            problem = "without node_name, every certificate can join and administer the cluster"
-        elif not (self.admin_names or self.client_names):
-            problem = "without admin_names, client certificates can administer the cluster"
         elif not (problem := self._overlap()):
             return ""
         return f"the settings do not separate roles: {problem}. See docs/operations/security.md"
@@ -206,6 +207,14 @@ class TlsConfig:
         if problem:
             return [problem]
         names = _dns_names(self.ca_cert, self.cert, self.key)
+        if self.require_client_cert and not self.node_name:
+            return [
+                (
+                    "a node needs node_name, because a certificate has only the role that the "
+                    "settings name. Also set admin_names and client_names; see 'Using your own CA' "
+                    f"in docs/operations/security.md. The DNS names of cert are: {[*names]}"
+                )
+            ]
         if self.node_name and len(self.machines_in(names)) != 1:
             required = f"exactly one DNS name of the form {self.node_name!r}"
         elif self.server_name_override not in ("", *names):
@@ -278,9 +287,7 @@ class TlsConfig:
                 if not (isinstance(name, str) and _DNS_NAME.fullmatch(name.removeprefix("*.")))
             ]
             if given and not self.node_name:
-                problems.append(
-                    f"{setting} requires node_name: otherwise all certificates can join"
-                )
+                problems.append(f"{setting} requires node_name, which identifies the members")
         return problems
 
     def _file_problems(self) -> list[str]:
@@ -318,11 +325,30 @@ def _certificate_problems(ca_cert: _Path, cert: _Path | None, key: _Path | None)
         if getattr(error, "reason", "") == "KEY_VALUES_MISMATCH":
             return [f"key {key} is not the key of cert {cert}"]
         return [f"cert {cert} and key {key} cannot be read: {_reason(error)}"]
+    if problem := _key_problem(ca_cert, cert):
+        return [problem]
     client_problem = _verification_problem(ca_cert, cert, key, as_client=True)
     # The certificate of a client or server may be restricted to this use. One success is enough.
     if client_problem and _verification_problem(ca_cert, cert, key, as_client=False):
         return [f"the verification of cert {cert} with ca_cert {ca_cert} failed: {client_problem}"]
     return []
+
+
+def _key_problem(ca_cert: _Path, cert: _Path) -> str:
+    """Return why gRPC cannot use the key of `cert`, or that of one of its issuers; else ""."""
+    from cryptography import exceptions, x509  # noqa: PLC0415 - slow to import
+
+    # `cryptography` is stricter than TLS. A file that it cannot read can still work.
+    with suppress(OSError, ValueError, x509.InvalidVersion, exceptions.UnsupportedAlgorithm):
+        chain = x509.load_pem_x509_certificates(Path(cert).read_bytes())
+        roots = x509.load_pem_x509_certificates(Path(ca_cert).read_bytes())
+        for each in (*chain, *(root for root in roots if root.subject == chain[-1].issuer)):
+            curve = getattr(each.public_key(), "curve", None)
+            kind = curve.name if curve else each.public_key_algorithm_oid.dotted_string
+            if kind not in (_OWN_KEYS if each is chain[0] else _ISSUER_KEYS):
+                owner = f"cert {cert}" if each is chain[0] else f"an issuer of cert {cert}"
+                return f"gRPC does not support the key of {owner}: use RSA, P-256 or P-384"
+    return ""
 
 
 def _node_use_problem(ca_cert: _Path, cert: _Path, key: _Path) -> str:

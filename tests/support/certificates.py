@@ -8,11 +8,15 @@ from pathlib import Path
 from typing import Any
 
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from raftify.config import TlsConfig
 
 DAY = timedelta(days=1)
 HOST = "127.0.0.1"
+#: The roles of the certificates NAME.raft, "operator" and "client".
+ROLES = {"node_name": "{name}.raft", "admin_names": ("operator",), "client_names": ("client",)}
 
 
 @dataclass
@@ -49,9 +53,25 @@ class Authority:
         chain = b"".join(part.bytes() for part in made.cert_chain_pems)
         self.cert(name).write_bytes(chain)
 
+    def replace_key(self, name: str, key: Any) -> None:
+        """Issue the certificate `name` again, for the private key `key`."""
+        old = x509.load_pem_x509_certificate(self.cert(name).read_bytes())
+        signer: Any = serialization.load_pem_private_key(self._ca.private_key_pem.bytes(), None)
+        builder = x509.CertificateBuilder(
+            old.issuer, old.subject, key.public_key(), x509.random_serial_number(),
+            self.made - DAY, self.made + 30 * DAY, [*old.extensions],
+        )  # fmt: skip
+        pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
+        self.cert(name).write_bytes(builder.sign(signer, hashes.SHA256()).public_bytes(pem))
+        self.key(name).write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
+
     def tls(self, name: str, *names: str, **settings: Any) -> TlsConfig:
         """Return settings with the certificate `name`. Create it if it does not exist."""
         if not self.cert(name).exists():
             self.issue(name, *(names or (HOST,)))
         defaults = {"ca_cert": self.ca_cert, "cert": self.cert(name), "key": self.key(name)}
         return TlsConfig(**{**defaults, **settings})
+
+    def node(self, name: str, *hosts: str, **settings: Any) -> TlsConfig:
+        """Like `tls`, for the machine `name`. The settings have `ROLES`."""
+        return self.tls(name, f"{name}.raft", *(hosts or (HOST,)), **{**ROLES, **settings})

@@ -6,11 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from raftify import Raft, TlsConfig
-from tests.support.certificates import HOST, Authority
+from tests.support.certificates import HOST, ROLES, Authority
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.ports import free_address
-
-NODE_NAME = "{name}.raft"
 
 
 class TlsCluster(LocalCluster):
@@ -22,7 +20,7 @@ class TlsCluster(LocalCluster):
 
     def tls(self, node_id: int) -> TlsConfig:
         name = f"node-{node_id}.raft"
-        return self.authority.tls(name, name, HOST, node_name=NODE_NAME)
+        return self.authority.tls(name, name, HOST, **ROLES)
 
     def start(
         self, node_id: int, address: str, log_dir: Path | None = None, **settings: Any

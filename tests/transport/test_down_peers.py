@@ -80,7 +80,7 @@ async def link(
     machines: Machines, tmp_path: Path, request: pytest.FixtureRequest
 ) -> AsyncIterator[Link]:
     authority = Authority(tmp_path)
-    config = Config(tls=authority.tls("node", HOST) if request.param == "TLS" else None)
+    config = Config(tls=authority.node("node", HOST) if request.param == "TLS" else None)
     sender = await machines.start(1, config=config)
     receiver = await machines.start(2, config=config)
     proxy = Proxy(receiver.port)

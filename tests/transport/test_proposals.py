@@ -375,8 +375,8 @@ async def test_a_revocation_does_not_reject_a_proposal_that_has_begun(
 ) -> None:
     monkeypatch.setattr(recheck, "_INTERVAL", 0.01)
     authority = Authority(tmp_path)
-    one = await machines.start(1, config=Config(tls=authority.tls("node")))
-    remote = connect(one.address, Config(tls=authority.tls("client")))
+    one = await machines.start(1, config=Config(tls=authority.node("node")))
+    remote = connect(one.address, Config(tls=authority.tls("client", "client")))
     held, changed = hold(one)
     future = remote.propose(b"x", timeout=30)
     await wait_for_held(held, changed, 1)

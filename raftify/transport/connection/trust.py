@@ -4,8 +4,7 @@ TLS proves only that an authority has signed a certificate. `identify` derives t
 from the DNS names in the certificate. A holder of the cluster's secret is an administrator. A
 member certificate gives a machine name and the role "non-member"; the node grants more after it has
 checked its membership. Other names are compared with the patterns in `TlsConfig`. If no pattern
-matches, the caller is refused if `client_names` is set. Otherwise it is a client, or an
-administrator if `admin_names` is empty, too.
+matches, the caller is refused. Without `require_client_cert`, each caller is an administrator.
 
 gRPC for Python has no support for revocation lists, so if `TlsConfig.crl` is set, this module
 checks the list after TLS has verified the signature. A server gets the caller's certificate from
@@ -85,14 +84,12 @@ def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> VerifiedCaller
     ):
         if any(fnmatchcase(name, pattern.lower()) for name in names for pattern in patterns):
             return VerifiedCaller(role, client_name=first, lacks_secret=has_secret)
-    # No pattern matches. With `client_names`, only listed names have a role. Otherwise the caller
-    # is a client, or an administrator if the settings name no administrators.
-    if tls.client_names:
-        raise PermissionDenied(
-            f"the DNS names of the caller's certificate have no role in this cluster: {names}"
-        )
-    role = CallerRole.CLIENT if tls.admin_names else CallerRole.ADMINISTRATOR
-    return VerifiedCaller(role, client_name=first)
+    if not tls.require_client_cert:
+        return VerifiedCaller(CallerRole.ADMINISTRATOR, client_name=first)
+    raise PermissionDenied(
+        f"the DNS names of the caller's certificate have no role in this cluster: {names}. The "
+        "nodes must have one of them in admin_names, client_names or read_only_names"
+    )
 
 
 class Revocations:

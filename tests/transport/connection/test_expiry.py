@@ -29,8 +29,8 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 async def test_a_node_logs_a_warning_when_it_starts(
     machines: Machines, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    authority.issue("soon", HOST, valid=3 * DAY)
-    tls = authority.tls("soon")
+    authority.issue("soon", HOST, "soon.raft", valid=3 * DAY)
+    tls = authority.node("soon")
     assert days_left(tls) is None
     await machines.start(1, config=Config(tls=tls))
     left = days_left(tls)
@@ -44,7 +44,7 @@ async def test_a_node_logs_a_warning_when_it_starts(
 async def test_a_certificate_with_enough_time_causes_no_warning(
     machines: Machines, authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await machines.start(1, config=Config(tls=authority.tls("later")))
+    await machines.start(1, config=Config(tls=authority.node("later")))
     await machines.start(2)
     assert warnings(caplog) == []
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from raftify.config import Config, TlsConfig
 from raftify.errors import (
@@ -19,6 +20,7 @@ from raftify.errors import (
     ConfigError,
     PeerRejected,
     PeerUnreachable,
+    PermissionDenied,
     TransportError,
 )
 from raftify.transport import connect
@@ -53,8 +55,8 @@ def untrusted(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture
 async def one(machines: Machines, authority: Authority) -> Running:
-    """A node with a certificate without a node name."""
-    return await machines.start(1, config=Config(tls=authority.tls("node")))
+    """A node with the certificate of the machine "node"."""
+    return await machines.start(1, config=Config(tls=authority.node("node")))
 
 
 @pytest.fixture(scope="module")
@@ -96,7 +98,7 @@ class TestPeers:
         caplog: pytest.LogCaptureFixture,
     ) -> None:
         """Repeated attempts are logged only once per minute."""
-        two = await machines.start(2, config=Config(tls=untrusted.tls("node")))
+        two = await machines.start(2, config=Config(tls=untrusted.node("node")))
         with caplog.at_level(logging.INFO, LOGGER.name):
             await wait_until_unreachable(two, one, times=4)
         (complaint,) = [r for r in caplog.records if "TLS connection" in r.getMessage()]
@@ -115,7 +117,7 @@ class TestPeers:
         caplog: pytest.LogCaptureFixture,
     ) -> None:
         two = await machines.start(
-            2, config=Config(tls=untrusted.tls("node", ca_cert=combined_authorities))
+            2, config=Config(tls=untrusted.node("node", ca_cert=combined_authorities))
         )
         with caplog.at_level(logging.WARNING, LOGGER.name):
             await wait_until_unreachable(two, one, times=2)
@@ -133,7 +135,7 @@ class TestPeers:
         monkeypatch: pytest.MonkeyPatch,
     ) -> None:
         """A node that stops resets one connection, and refuses the next one."""
-        tls, warned = authority.tls("node"), asyncio.Queue[bool]()
+        tls, warned = authority.node("node"), asyncio.Queue[bool]()
         causes = itertools.chain(["reset", "refused"], itertools.repeat("reset"))
 
         async def fail(*_: object, **__: object) -> None:
@@ -180,7 +182,7 @@ class TestClients:
     async def test_client_certificates_can_be_optional(
         self, machines: Machines, authority: Authority
     ) -> None:
-        settings = authority.tls("node", require_client_cert=False)
+        settings = authority.tls("optional", require_client_cert=False)
         one = await machines.start(1, config=Config(tls=settings))
         bare = TlsConfig(ca_cert=authority.ca_cert, require_client_cert=False)
         assert await ask(one.address, bare) == 77
@@ -197,7 +199,7 @@ class TestClients:
     async def test_the_client_rejects_a_node_of_another_authority(
         self, machines: Machines, authority: Authority, untrusted: Authority
     ) -> None:
-        one = await machines.start(1, config=Config(tls=untrusted.tls("node")))
+        one = await machines.start(1, config=Config(tls=untrusted.node("node")))
         error = await call_error(one.address, authority.tls("client", "client"))
         assert isinstance(error, CertificateRejected)
         assert f"is not valid for ca_cert {authority.ca_cert}" in str(error)
@@ -214,11 +216,11 @@ class TestDates:
         self, machines: Machines, tmp_path: Path
     ) -> None:
         authority = Authority(tmp_path)
-        one = await machines.start(1, config=Config(tls=authority.tls("node")))
+        one = await machines.start(1, config=Config(tls=authority.node("node")))
         replace_files(authority, "node", HOST, valid=-DAY)
         # A running node ignores expired certificates, so the test bypasses the check.
-        assert files_of(authority.tls("node")).current().version == 0
-        load_without_check(authority.tls("node"))
+        assert files_of(authority.node("node")).current().version == 0
+        load_without_check(authority.node("node"))
         error = await call_error(one.address, authority.tls("client", "client"))
         assert isinstance(error, CertificateRejected)
         assert "has expired" in str(error)
@@ -227,7 +229,7 @@ class TestDates:
         self, machines: Machines, tmp_path: Path
     ) -> None:
         authority = Authority(tmp_path)
-        one = await machines.start(1, config=Config(tls=authority.tls("node")))
+        one = await machines.start(1, config=Config(tls=authority.node("node")))
         client = authority.tls("client", "client")
         remote = connect(one.address, Config(tls=client))
         replace_files(authority, "client", "client", valid=-DAY)
@@ -255,7 +257,7 @@ class TestNames:
     async def test_a_certificate_for_another_host_is_rejected(
         self, machines: Machines, authority: Authority
     ) -> None:
-        one = await machines.start(1, config=Config(tls=authority.tls("far", "far.example.org")))
+        one = await machines.start(1, config=Config(tls=authority.node("far", "far.example.org")))
         error = await call_error(one.address, authority.tls("client", "client"))
         assert isinstance(error, CertificateRejected)
         assert "is not issued for the host name that was used" in str(error)
@@ -264,7 +266,7 @@ class TestNames:
     async def test_certificates_without_a_host_use_a_common_name(
         self, machines: Machines, authority: Authority
     ) -> None:
-        settings = authority.tls("shared", "nodes.raft", server_name_override="nodes.raft")
+        settings = authority.node("shared", "nodes.raft", server_name_override="nodes.raft")
         one = await machines.start(1, config=Config(tls=settings))
         client = authority.tls("client", "client", server_name_override="nodes.raft")
         assert await ask(one.address, client) == 77
@@ -277,7 +279,7 @@ class TestNames:
     ) -> None:
         # The node claims to be node 2, but has the certificate of node 3.
         one = await machines.start(1, config=Config(tls=named(authority, 1)))
-        impostor = await machines.start(2, config=Config(tls=named(authority, 3, node_name="")))
+        impostor = await machines.start(2, config=Config(tls=named(authority, 3)))
         with pytest.raises(
             CertificateRejected, match=r"is not issued for the DNS name 'node-2\.raft'"
         ):
@@ -288,8 +290,7 @@ class TestNames:
         ("settings", "warning"),
         [
             ({"node_name": "", "require_client_cert": False}, "require_client_cert is off"),
-            ({"node_name": ""}, "without node_name"),
-            ({}, "without admin_names"),
+            ({}, None),
             ({"admin_names": ("operator",)}, None),
         ],
     )
@@ -311,6 +312,21 @@ class TestNames:
             await machines.start(
                 2, config=Config(tls=authority.tls("client", "client", node_name=NODE_NAME))
             )
+
+    async def test_a_node_without_node_name_does_not_start(
+        self, machines: Machines, authority: Authority
+    ) -> None:
+        with pytest.raises(ConfigError, match="a node needs node_name"):
+            await machines.start(1, config=Config(tls=named(authority, 1, node_name="")))
+
+    @pytest.mark.parametrize("settings", [{}, {"admin_names": ("operator",)}])
+    async def test_a_certificate_that_no_setting_names_has_no_role(
+        self, machines: Machines, authority: Authority, settings: dict[str, Any]
+    ) -> None:
+        one = await machines.start(1, config=Config(tls=named(authority, 1, **settings)))
+        with pytest.raises(PermissionDenied):
+            await ask(one.address, authority.tls("client", "client"))
+        assert one.node.calls == []
 
     async def test_a_node_without_a_certificate_does_not_start(
         self, machines: Machines, authority: Authority
@@ -344,7 +360,7 @@ class TestReplacedFiles:
         self, machines: Machines, tmp_path: Path
     ) -> None:
         authority = Authority(tmp_path)
-        one = await machines.start(1, config=Config(tls=authority.tls("node")))
+        one = await machines.start(1, config=Config(tls=authority.node("node")))
         client = authority.tls("client", "client", server_name_override="new.raft")
         error = await call_error(one.address, client)
         assert "is not issued for the DNS name 'new.raft'" in str(error)
@@ -356,7 +372,7 @@ class TestReplacedFiles:
     ) -> None:
         monkeypatch.chdir(tmp_path)
         authority = Authority(Path("certificates"))
-        one = await machines.start(1, config=Config(tls=authority.tls("node")))
+        one = await machines.start(1, config=Config(tls=authority.node("node")))
         client = authority.tls("client", "client", server_name_override="new.raft")
         replace_files(authority, "node", "new.raft")
         monkeypatch.chdir("/")
@@ -368,9 +384,7 @@ class TestReplacedFiles:
         authority = Authority(tmp_path)
         one = await machines.start(1, config=Config(tls=named(authority, 1)), node=StrictNode(1))
         node = RetryingNode(2)
-        two = await machines.start(
-            2, config=Config(tls=named(authority, 3, node_name="")), node=node
-        )
+        two = await machines.start(2, config=Config(tls=named(authority, 3)), node=node)
         node.again = lambda: two.transport.send([message(1, 2)])
         two.knows(one)
         node.again()
@@ -384,9 +398,9 @@ class TestReplacedFiles:
         self, machines: Machines, tmp_path: Path, caplog: pytest.LogCaptureFixture
     ) -> None:
         authority = Authority(tmp_path)
-        settings = authority.tls("node")
+        settings = authority.node("node")
         one = await machines.start(1, config=Config(tls=settings))
-        authority.issue("other", HOST)
+        authority.issue("other", HOST, "node.raft")
         # This happens for a moment when the files are replaced one after the other.
         authority.key("node").write_bytes(authority.key("other").read_bytes())
         client = authority.tls("client", "client")
@@ -400,11 +414,48 @@ class TestReplacedFiles:
         assert await ask(one.address, client) == 77
         assert files_of(settings).current().version == 1
 
+    @pytest.mark.parametrize("curve", [ec.SECP521R1(), ec.BrainpoolP256R1(), None])
+    async def test_a_key_that_grpc_lacks_is_ignored(
+        self, machines: Machines, tmp_path: Path, curve: ec.EllipticCurve | None
+    ) -> None:
+        authority = Authority(tmp_path)
+        one = await machines.start(1, config=Config(tls=authority.node("node")))
+        key = ec.generate_private_key(curve) if curve else ed25519.Ed25519PrivateKey.generate()
+        authority.replace_key("node", key)
+        assert await ask(one.address, authority.tls("client", "client")) == 77
+        with pytest.raises(ConfigError, match="gRPC does not support the key"):
+            Config(tls=authority.node("node"))
+
+    async def test_other_keys_of_grpc_are_used(self, machines: Machines, tmp_path: Path) -> None:
+        authority = Authority(tmp_path)
+        one = await machines.start(1, config=Config(tls=(settings := authority.node("node"))))
+        keys = ec.generate_private_key(ec.SECP384R1()), rsa.generate_private_key(65537, 2048)
+        for version, key in enumerate(keys, 1):
+            authority.replace_key("node", key)
+            assert await ask(one.address, authority.tls("client", "client")) == 77
+            assert files_of(settings).current().version == version
+
+    async def test_a_certificate_that_is_not_for_a_node_is_ignored(
+        self, machines: Machines, tmp_path: Path
+    ) -> None:
+        authority = Authority(tmp_path)
+        one = await machines.start(1, config=Config(tls=authority.node("node")))
+        replace_files(authority, "node", "client")
+        assert await ask(one.address, authority.tls("client", "client")) == 77
+
+    async def test_files_of_a_windows_editor(self, machines: Machines, tmp_path: Path) -> None:
+        authority = Authority(tmp_path)
+        node, client = authority.node("node"), authority.tls("client", "client")
+        for path in (authority.ca_cert, authority.cert("node"), authority.key("node")):
+            path.write_text(path.read_text(), "utf-8-sig", newline="\r\n")
+        one = await machines.start(1, config=Config(tls=node))
+        assert await ask(one.address, client) == 77
+
     async def test_deleted_files_do_not_affect_the_node(
         self, machines: Machines, tmp_path: Path
     ) -> None:
         authority = Authority(tmp_path)
-        one = await machines.start(1, config=Config(tls=authority.tls("node")))
+        one = await machines.start(1, config=Config(tls=authority.node("node")))
         client = authority.tls("client", "client")
         assert await ask(one.address, client) == 77
         authority.key("node").unlink()

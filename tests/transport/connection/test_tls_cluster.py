@@ -146,8 +146,7 @@ async def test_a_member_with_the_certificate_of_another_node_is_rejected(
         third = cluster.nodes[3]
         await cluster.wait_until_applied()
         await cluster.stop(third)
-        # Without a node name in its settings, only the other nodes detect the wrong certificate.
-        stolen = authority.tls("node-2.raft", node_name="")
+        stolen = cluster.tls(2)
         third = cluster.start(3, third.address, third.log_dir, tls=stolen)
         await first_node.raft.propose(b"without the third")
         with pytest.raises(RaftifyError):
@@ -160,8 +159,7 @@ async def test_a_member_with_the_certificate_of_another_node_is_rejected(
     ("settings", "warning"),
     [
         ({"require_client_cert": False, "node_name": ""}, "require_client_cert is off"),
-        ({"node_name": ""}, "without node_name"),
-        ({"read_only_names": ("*.viewer",)}, "without admin_names"),
+        ({"read_only_names": ("*.viewer",)}, ""),
         ({"client_names": ("*.client.raft",)}, "'*.client.raft' in client_names matches node_name"),
         ({"admin_names": ("*.org",), "client_names": ("*.shop.org",)}, "matches admin_names"),
         ({"admin_names": ("ann.org",), "client_names": ("*.org",)}, ""),

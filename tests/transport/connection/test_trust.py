@@ -224,7 +224,10 @@ def test_roles_of_names(names: list[bytes], caller: VerifiedCaller | None) -> No
             identify(auth, tls)
     else:
         assert identify(auth, tls) == caller
-    assert identify(auth, TlsConfig()) == VerifiedCaller(CallerRole.ADMINISTRATOR)
+    with pytest.raises(PermissionDenied):
+        identify(auth, TlsConfig())
+    everyone = TlsConfig(require_client_cert=False)
+    assert identify(auth, everyone) == VerifiedCaller(CallerRole.ADMINISTRATOR)
 
 
 @pytest.mark.slow
