@@ -15,8 +15,12 @@ from raftify.config import TlsConfig
 
 DAY = timedelta(days=1)
 HOST = "127.0.0.1"
-#: The roles of the certificates NAME.raft, "operator" and "client".
-ROLES = {"node_name": "{name}.raft", "admin_names": ("operator",), "client_names": ("client",)}
+#: The names in certificates that have a role.
+ROLES: dict[str, Any] = {
+    "node_name": "{name}.raft",
+    "admin_names": ("operator",),
+    "client_names": ("client", "ann", "eve"),
+}
 
 
 @dataclass

@@ -88,7 +88,8 @@ async def test_the_certificate_needs_the_name_and_not_its_address(
     machines: Machines, tmp_path: Path
 ) -> None:
     authority = Authority(tmp_path)
-    by_name, by_ip = (Config(tls=authority.tls(*each)) for each in (("a", NAME), ("b", HOST)))
-    assert await propose(named(await machines.start(1, config=by_name)), by_ip) == b"re:a"
+    by_name, by_ip = (Config(tls=authority.node(*each)) for each in (("a", NAME), ("b", HOST)))
+    client = Config(tls=authority.tls("client", "client"))
+    assert await propose(named(await machines.start(1, config=by_name)), client) == b"re:a"
     with pytest.raises(CertificateRejected):
-        await propose(named(await machines.start(2, config=by_ip)), by_name)
+        await propose(named(await machines.start(2, config=by_ip)), client)
