@@ -21,8 +21,11 @@ def test_the_state_machine_is_the_example() -> None:
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("machine", ["HashStore()", 'SqlStore("data/state.sqlite")'])
-def test_raft_open_serves_each_store(tmp_path: Path, machine: str) -> None:
+@pytest.mark.parametrize("machine", ["HashStore()", 'SqlStore("~/store/state.sqlite")'])
+def test_raft_open_serves_each_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, machine: str
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
     use = f"""
         async def use(me):
             serving = asyncio.create_task(serve(me, [me]))
@@ -36,3 +39,4 @@ def test_raft_open_serves_each_store(tmp_path: Path, machine: str) -> None:
     classes = MACHINE.partition("async def main")[0]
     additions = "".join(ADDITIONS).replace("HashStore()", machine)
     assert output_of(tmp_path, classes, additions, use) == ["pear"]
+    assert (tmp_path / "store").is_dir()
