@@ -28,8 +28,8 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cache, lru_cache
-from itertools import chain, islice
+from functools import cache, lru_cache, partial
+from itertools import chain, islice, repeat
 from typing import Any, Final, Literal, Union, get_origin, get_type_hints
 from uuid import UUID
 
@@ -59,14 +59,26 @@ _SCALAR_NAMES: Final[dict[type, str]] = {described: name for name, _, described 
 _SCALAR_TYPES: Final = {name: kind for name, kind, _ in _SCALARS}
 #: JSON has only one spelling for each value of these types.
 _ONE_SPELLING: Final = frozenset({"null", "bool", "int", "str"})
+#: The check of an array of these types needs no Python code, and creates only cheap objects.
+_QUICK: Final = _ONE_SPELLING | {"float"}
+#: A longer array of them is decoded with one call, and only if the check needs its items.
+_LONG_BYTES: Final = 1_000
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
+#: The text of these types can end with a zone; see `zones.py`.
+TIME_TYPES: Final = frozenset({"datetime", "time"})
+#: The field that names the class of a value in a union of dataclasses or models.
+TAG: Final = "$class"
+#: The field that names the fields which the creator of a model has set. Without it, these are the
+#: fields that the writer has written.
+FIELDS_SET: Final = "$set"
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder().decode
 #: The JSON does not depend on the order of a set or a dict.
 _encode_sorted = msgspec.json.Encoder(order="deterministic").encode
 #: Keeps the text of each fraction. A `float` would lose the digits of a `Decimal`.
-_decode_exactly = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+decode_exactly = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+_decode_level = msgspec.json.Decoder(list[msgspec.Raw] | dict[str, msgspec.Raw]).decode
 
 
 class Shape(Struct, omit_defaults=True):
@@ -87,6 +99,12 @@ class Shape(Struct, omit_defaults=True):
     #: Positions in the schema. Several records must have different tags.
     records: list[int] = field(default_factory=list)
 
+    def item_shapes(self, count: int) -> list[Shape]:
+        """Return the shapes of the items of an array, or [] if that array does not fit."""
+        if self.items is not None:
+            return [self.items] * count
+        return self.positions if self.positions and len(self.positions) == count else []
+
 
 class Field(Struct, omit_defaults=True):
     """A field of a record."""
@@ -106,6 +124,10 @@ class Record(Struct, omit_defaults=True):
     tag: tuple[str, str | int] | None = None
 
 
+class ConstantFactory(partial[Any]):
+    """A `default_factory` whose result is equal on all members."""
+
+
 Schema = list[Record]
 _ENTRY: Final = Shape(records=[0])
 _ANY: Final = Shape(is_any=True)
@@ -117,6 +139,31 @@ def schema_of(kind: type) -> Schema:
     builder = _Builder(is_stored=True)
     builder.shape_of(types.type_info(kind), kind.__name__)
     return builder.schema
+
+
+def has_slow_items(shape: Shape) -> bool:
+    """Return True if an array of this shape has scalars that count for the limit of an entry."""
+    items = [*filter(None, [shape.items]), *(shape.positions or ())]
+    return shape.is_set or any(each.is_any or not _QUICK.issuperset(each.scalars) for each in items)
+
+
+def _is_plain_list(shape: Shape) -> bool:
+    items = shape.items
+    if items is None or items.items or items.positions or items.mapping or items.records:
+        return False
+    return not has_slow_items(shape)
+
+
+def shapes_in(schema: Schema, shapes: Iterable[Shape]) -> list[Shape]:
+    """Return `shapes`, and all shapes in them."""
+    found = [*shapes]
+    seen: set[int] = set()
+    for shape in found:
+        found += filter(None, [shape.items, *(shape.positions or ()), *(shape.mapping or ())])
+        for position in {*shape.records} - seen:
+            seen.add(position)
+            found += (each.shape for each in schema[position].fields.values())
+    return found
 
 
 def quick_comparison(hint: object, name: str) -> Callable[[Any, Any], bool]:
@@ -232,7 +279,7 @@ def _check_custom_type(kind: types.Type, path: str) -> None:
 def _field_of(owner: type, described: types.Field, shape: Shape, path: str) -> Field:
     """Return a field of the class `owner`, with its default if each member gets the same one."""
     default = described.default
-    if _is_constant(described.default_factory):
+    if is_constant(described.default_factory):
         default = described.default_factory()
     elif described.default_factory is not msgspec.NODEFAULT:
         return Field(shape)  # each member could get another value, such as the time
@@ -262,12 +309,13 @@ def _texts_of(enum: type[Enum]) -> list[str]:
     return values
 
 
-def _is_constant(factory: object) -> bool:
+def is_constant(factory: object) -> bool:
     """Return True for an empty collection, and for a dataclass with only constant defaults."""
     if not (isinstance(factory, type) and dataclasses.is_dataclass(factory)):
-        return (get_origin(factory) or factory) in _EMPTY_FACTORIES
+        is_empty = (get_origin(factory) or factory) in _EMPTY_FACTORIES
+        return is_empty or isinstance(factory, ConstantFactory)
     return all(
-        each.default is not dataclasses.MISSING or _is_constant(each.default_factory)
+        each.default is not dataclasses.MISSING or is_constant(each.default_factory)
         for each in dataclasses.fields(factory)
     )
 
@@ -278,7 +326,8 @@ class SchemaCheck:
     Args:
         ignorable: the fields that the schema may lack. A nested one has a path: "points.z".
         checks_scalars: False if msgspec decodes the entry with this very class.
-        max_fields: the limit for the fields of all records together, with the added ones.
+        max_values: the limit for all fields, with the added ones, and all slow items of arrays.
+        reads_long_lists: False if the caller compares no meanings, and checks no scalars.
     """
 
     def __init__(
@@ -287,13 +336,17 @@ class SchemaCheck:
         ignorable: Collection[str] = (),
         *,
         checks_scalars: bool = False,
-        max_fields: float = math.inf,
+        max_values: float = math.inf,
+        reads_long_lists: bool = True,
     ) -> None:
         self._schema = schema
         self._ignorable = {*ignorable}
         self._checks_scalars = checks_scalars
-        self._max_fields = max_fields
-        self._field_count = 0
+        self._max_values = max_values
+        self._reads_long_lists = reads_long_lists
+        self._count = 0
+        #: Shorter data needs no code for long lists.
+        self._is_long = False
         #: The decoded JSON. `has_added` says that it has got a missing field, with its default.
         self.values: object = None
         self.has_added = False
@@ -304,8 +357,27 @@ class SchemaCheck:
 
     def run(self, name: str, data: bytes | msgspec.Raw) -> Hashable:
         """Return the meaning of the fields `data`. Raise ValueError unless `name` reads all."""
-        self.values = _decode_exactly(data)
+        self._is_long = len(data) >= _LONG_BYTES
+        self.values = self._parse(_ENTRY, data) if self._is_long else decode_exactly(data)
         return self._read(_ENTRY, [self.values], name)[0]
+
+    def _parse(self, shape: Shape, data: bytes | msgspec.Raw) -> Any:
+        """Like `decode_exactly`, but a long list of plain values stays JSON, like a fraction."""
+        if len(data) < _LONG_BYTES or shape.is_any or memoryview(data)[0] not in b"[{":
+            return decode_exactly(data)
+        if _is_plain_list(shape) and memoryview(data)[0] in b"[":
+            return data
+        parts = _decode_level(data)
+        if isinstance(parts, list):
+            return [*map(self._parse, shape.item_shapes(len(parts)) or repeat(_ANY), parts)]
+        if shape.mapping is not None:
+            return {key: self._parse(shape.mapping[1], part) for key, part in parts.items()}
+        shapes = {}
+        for record in (self._schema[position] for position in shape.records):
+            name, tag = record.tag or ("", None)
+            if name not in parts or _decode(parts[name]) == tag:
+                shapes = {name: each.shape for name, each in record.fields.items()}
+        return {name: self._parse(shapes.get(name, _ANY), part) for name, part in parts.items()}
 
     def fields_with_default(self) -> list[str]:
         """Return the path of each field that has its default in each place of the entry."""
@@ -323,10 +395,17 @@ class SchemaCheck:
         if shape.is_any:
             return [*map(_encode_sorted, _decode(_encode(values)))]
         kinds = {*map(type, values)}
+        if self._is_long and msgspec.Raw in kinds and _is_plain_list(shape):
+            keys = (type(each) is msgspec.Raw and memoryview(each)[0] in b"[" for each in values)
+            if any(is_long := [*keys]):
+                return _in_groups(values, is_long, partial(self._read_plain_lists, shape, path))
         if list not in kinds and dict not in kinds:
             is_exact = not self._checks_scalars and _ONE_SPELLING.issuperset(shape.scalars)
             if is_exact and msgspec.Raw not in kinds:
                 return values
+            if kinds == {msgspec.Raw} and "float" in shape.scalars:
+                with suppress(msgspec.ValidationError):  # `_read_scalars` names too large a number
+                    return _decode(_encode(values))  # type: ignore[no-any-return]
             usual = _read_scalars(shape, values, path)
             if "decimal" in shape.scalars and _count_texts(usual) > _count_texts(values):
                 self.number_for_decimal = path
@@ -339,7 +418,23 @@ class SchemaCheck:
             return self._read_dicts(shape.mapping, values, path)
         return self._read_objects(shape, values, path)
 
+    def _read_plain_lists(
+        self, shape: Shape, path: str, is_long: object, lists: list[Any]
+    ) -> list[Hashable]:
+        if not is_long:
+            return self._read(shape, lists, path)
+        if not self._reads_long_lists:
+            return [...] * len(lists)  # it is equal to no default
+        assert shape.items is not None
+        read = _scalar_reader(_encode([shape.items.scalars, shape.items.choices]), as_keys=False)
+        try:
+            return [tuple(read(each)) for each in lists]
+        except msgspec.ValidationError as error:
+            raise ValueError(f"the type of `{path}` does not allow an item: {error}") from None
+
     def _read_arrays(self, shape: Shape, arrays: list[list[Any]], path: str) -> list[Hashable]:
+        if self._is_long and has_slow_items(shape):
+            self._add_count(sum(map(len, arrays)))
         if shape.items is not None:
             items = iter(self._read(shape.items, [*chain.from_iterable(arrays)], path))
             collect = frozenset if shape.is_set else tuple
@@ -383,12 +478,16 @@ class SchemaCheck:
         return _in_groups(objects, [_encode(o.setdefault(name, implied)) for o in objects], read)
 
     def _read_record(self, record: Record, objects: list[Any], path: str) -> list[Hashable]:
-        self._field_count += len(objects) * len(record.fields)
-        if self._field_count > self._max_fields:
-            raise too_many_values(self._max_fields)
+        self._add_count(len(objects) * len(record.fields))
+        is_model = FIELDS_SET in record.fields
         for name in sorted({*chain.from_iterable(objects)} - record.fields.keys()):
             if _inner_path(f"{path}.{name}") not in self._ignorable:
                 raise ValueError(f"`{path}` has no field {name!r:.60}")
+            # With `exclude_unset`, a field that was set to its default has an effect.
+            if is_model and any(_is_set(name, each) for each in objects):
+                raise ValueError(f"`{path}` has no field {name!r:.60}, which the caller has set")
+        if is_model:
+            _note_written_fields(record, objects)
         columns = []
         for name, described in record.fields.items():
             values = [each[name] for each in objects if name in each]
@@ -402,6 +501,11 @@ class SchemaCheck:
             columns.append(meanings)
         return _rows_of(columns, len(objects))
 
+    def _add_count(self, count: int) -> None:
+        self._count += count
+        if self._count > self._max_values:
+            raise too_many_values(self._max_values)
+
     def _complete(self, objects: list[Any], name: str, described: Field, path: str) -> list[Any]:
         """Add the field `name` to each object that lacks it. Return its values."""
         if described.default is UNSET:
@@ -414,7 +518,7 @@ class SchemaCheck:
 def too_many_values(limit: float) -> ValueError:
     return ValueError(
         f"it has more than {limit:,} values, and their check would delay the heartbeats: divide it "
-        "into several entries, or pack the data into a field of the type `bytes`"
+        "into several entries. Plain numbers and texts in a list do not count"
     )
 
 
@@ -422,13 +526,25 @@ def _refusal(path: str, value: object) -> ValueError:
     return ValueError(f"the type of `{path}` does not allow {_encode(value).decode():.60}")
 
 
+def _note_written_fields(record: Record, models: list[Any]) -> None:
+    """Add `FIELDS_SET` where fields are missing, because the added ones must stay unset."""
+    for model in models:
+        if FIELDS_SET not in model and len(model) < len(record.fields) - 1:
+            model[FIELDS_SET] = [name for name in model if name != TAG]
+
+
+def _is_set(name: str, model: dict[str, Any]) -> bool:
+    names = model.get(FIELDS_SET)
+    return name in (names if isinstance(names, list) else model)
+
+
 def _count_texts(values: list[Any]) -> int:
     return [*map(type, values)].count(str)
 
 
 def _copy_of(default: object) -> object:
-    """Return a default as `_decode_exactly` would. The check can add fields to the result."""
-    return _decode_exactly(_encode(default))
+    """Return a default as `decode_exactly` would. The check can add fields to the result."""
+    return decode_exactly(_encode(default))
 
 
 def _inner_path(path: str) -> str:
@@ -462,8 +578,14 @@ def _read_scalars(
     read = _scalar_reader(_encode([shape.scalars, shape.choices]), as_keys=as_keys)
     # JSON writes a number as a text if it is a key, and only then.
     given = dict.fromkeys(values) if as_keys else values
+    data = _encode(given)
+    if not TIME_TYPES.isdisjoint(shape.scalars) and data.find(b']"') >= 0:
+        # The meaning of a time is its clock and its offset. Its decoder checks the zone.
+        bare = [each.partition("[")[0] if type(each) is str else each for each in values]
+        if bare != values:
+            return _read_scalars(shape, bare, path, as_keys=as_keys)
     try:
-        usual: Any = _decode(_encode(read(_encode(given))))
+        usual: Any = _decode(_encode(read(data)))
     except msgspec.ValidationError:
         usual = []
     if len(usual) == len(given):
@@ -476,7 +598,7 @@ def _read_scalars(
 
 
 @lru_cache(256)
-def _scalar_reader(described: bytes, *, as_keys: bool) -> Callable[[bytes], object]:
+def _scalar_reader(described: bytes, *, as_keys: bool) -> Callable[[bytes], Any]:
     """Return the decoder for a list, or for a dict's keys. `described` has scalars and choices."""
     names, choices = _decode(described)
     kinds: list[Any] = [_SCALAR_TYPES[name] for name in names]

@@ -186,7 +186,7 @@ def test_a_new_decimal_field_can_have_an_int_as_its_default() -> None:
 
 
 class Model:
-    """A class with type hints that is no dataclass, like a model of pydantic."""
+    """A class with type hints that is no dataclass, and no model of pydantic."""
 
     name: str
 
@@ -198,22 +198,22 @@ def test_a_type_that_cannot_work_is_refused_before_any_value(kind: Any) -> None:
         EntryAdmission(release(("value", list[inner])))  # type: ignore[valid-type]
 
 
-@pytest.mark.parametrize("count", [12_000, 300_000])
+@pytest.mark.parametrize("count", [16_000, 300_000])
 def test_the_leader_refuses_an_entry_whose_check_would_take_long(count: int) -> None:
     """The omitted fields count, too."""
     admission = EntryAdmission(release(("points", list[Point])))
     template = b'{"Set":{"key":"a","points":[%b{}]}}'
     assert admission.admit(template % (b"{}," * 4_999))[0].count(b'"x":0') == 5_000
-    with pytest.raises(ValueError, match="more than 20,000 values"):
+    with pytest.raises(ValueError, match="more than 30,000 values"):
         admission.admit(template % (b"{}," * count))
 
 
 def test_only_the_values_of_an_entry_count_for_its_limit() -> None:
-    kind = release(("texts", list[str]))
-    data = kind('",[{' * 100_000, [","] * 19_000).encode()
+    kind = release(("texts", list[list[str]]))
+    data = kind('":[{' * 100_000, [[":"]] * 29_000).encode()
     assert EntryAdmission(kind).admit(data)[0] == data
-    with pytest.raises(ConfigError, match="more than 20,000 values"):
-        kind("a", [","] * 200_000).encode()
+    with pytest.raises(ConfigError, match="more than 30,000 values"):
+        kind("a", [[":"]] * 31_000).encode()
 
 
 @pytest.mark.parametrize("kind", [list[dict[str, int]], Any])

@@ -2,13 +2,14 @@
 
 A `Kind` is a type in two releases. The new release adds a field with a default to each record. A
 value is generated as plain data, so that the tests can build it with the classes of each release,
-and can write its JSON without msgspec.
+and can write its JSON without msgspec. A record is a dataclass or a pydantic model, and can be in a
+union with another dataclass.
 """
 
 import base64
 import json
 from collections.abc import Callable
-from dataclasses import dataclass, field, fields, is_dataclass, make_dataclass
+from dataclasses import dataclass, field, fields, is_dataclass, make_dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import StrEnum
@@ -18,6 +19,7 @@ from zoneinfo import ZoneInfo
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pydantic import BaseModel, create_model
 
 from raftify import AbstractLogEntry, ConfigError
 from raftify.entries.encoding import EntryAdmission
@@ -49,6 +51,12 @@ def _seconds(value: timedelta) -> str:
     return f"PT{value // timedelta(seconds=1)}S"
 
 
+def _with_zone(value: datetime) -> str:
+    """JavaScript always writes milliseconds."""
+    zone = f"[{value.tzinfo}]" if isinstance(value.tzinfo, ZoneInfo) else ""
+    return value.isoformat(timespec="milliseconds") + zone
+
+
 class Color(StrEnum):
     RED = "red"
     BLUE = "blue"
@@ -75,8 +83,7 @@ KEYS: Final = [
     scalar(Color, st.sampled_from(Color)),
     scalar(date, st.dates(), date.isoformat),
     scalar(UUID, st.uuids(), lambda value: str(value).upper()),
-    # JavaScript always writes milliseconds.
-    scalar(datetime, ZONED_TIMES, lambda value: value.isoformat(timespec="milliseconds")),
+    scalar(datetime, ZONED_TIMES, _with_zone),
 ]
 SCALARS: Final = [
     *KEYS,
@@ -149,10 +156,44 @@ def record(inner: Kind, bases: tuple[type, ...] = ()) -> Kind:
     return Kind((old, new), data, spell, build, inner.is_hashable)
 
 
+def model(inner: Kind, bases: tuple[type, ...] = ()) -> Kind:
+    """Like `record`, for a model. Its creator sets only the fields that are not 0."""
+    old, new = (
+        create_model("R", __base__=(BaseModel, *bases), value=(hint, ...), count=(int, 0), **added)
+        for hint, added in zip(inner.hints, [{}, {"note": (float, 0.0)}], strict=True)
+    )
+
+    def build(data: tuple[Any, int, int], release: int) -> object:
+        given = {"count": data[1], "note": data[2] if release == NEW else 0}
+        others = {name: value for name, value in given.items() if value}
+        # Validators would change some values, such as a time in a key.
+        return (old, new)[release].model_construct(value=inner.build(data[0], release), **others)
+
+    return replace(record(inner), hints=(old, new), build=build, is_hashable=False)
+
+
+@dataclass(frozen=True)
+class Other:
+    count: int = 0
+
+
+def union(first: Kind) -> Kind:
+    """Return the union of a record or a model with `Other`."""
+    return Kind(
+        (first.hints[OLD] | Other, first.hints[NEW] | Other),
+        st.none() | first.data,
+        lambda data: {"$class": "Other"} if data is None else {"$class": "R"} | first.spell(data),
+        lambda data, release: Other() if data is None else first.build(data, release),
+        first.is_hashable,
+    )
+
+
 KINDS: Final = st.recursive(
     st.sampled_from(SCALARS),
     lambda inner: st.one_of(
         st.builds(record, inner),
+        st.builds(model, inner),
+        st.builds(union, st.builds(record, inner) | st.builds(model, inner)),
         st.builds(collection, st.builds(record, inner), st.just(frozenset)),
         st.builds(collection, inner, st.sampled_from([list, tuple, set, frozenset])),
         st.builds(mapping, st.sampled_from(KEYS), inner),
@@ -160,13 +201,15 @@ KINDS: Final = st.recursive(
     ),
     max_leaves=4,
 )
-ENTRIES: Final = KINDS.map(lambda kind: record(kind, (AbstractLogEntry,))).flatmap(
-    lambda kind: st.tuples(st.just(kind), kind.data)
-)
+ENTRIES: Final = st.builds(
+    lambda make, kind: make(kind, (AbstractLogEntry,)), st.sampled_from([record, model]), KINDS
+).flatmap(lambda kind: st.tuples(st.just(kind), kind.data))
 
 
 def plain(value: Any) -> object:
     """Return `value` in a form for `==`, in which the releases do not differ while `note` is 0."""
+    if isinstance(value, BaseModel):
+        return plain({"note": 0} | dict(value)), frozenset(value.model_fields_set)
     if is_dataclass(value):
         return plain({"note": 0} | {f.name: getattr(value, f.name) for f in fields(value)})
     if isinstance(value, dict):
@@ -176,7 +219,7 @@ def plain(value: Any) -> object:
     if isinstance(value, list | tuple):
         return tuple(map(plain, value))
     if isinstance(value, datetime) and value.tzinfo is not None:
-        return value.astimezone(UTC), value.utcoffset()
+        return value.astimezone(UTC), value.utcoffset(), getattr(value.tzinfo, "key", None)
     return value
 
 

@@ -1,0 +1,111 @@
+"""All that `twins.py` needs to know about pydantic 2 and SQLModel.
+
+A program that has a model has imported pydantic. So this module takes it from `sys.modules`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import MISSING
+from datetime import date, datetime
+from typing import Any, Final
+
+from raftify.errors.arguments import short_repr
+
+#: Some types only add a validator to one of these, as `EmailStr` does. The keys are pydantic's.
+_VALIDATED: Final = {"str": str, "datetime": datetime, "date": date}
+
+
+def is_model(kind: object) -> bool:
+    """Return True for a subclass of `pydantic.BaseModel`."""
+    return isinstance(kind, type) and hasattr(kind, "model_construct")
+
+
+def is_scalar(kind: object) -> bool:
+    """Return True for one of pydantic's own types without fields, such as `HttpUrl`."""
+    is_own = isinstance(kind, type) and kind.__module__.startswith("pydantic")
+    return is_own and hasattr(kind, "__get_pydantic_core_schema__") and not is_model(kind)
+
+
+def scalar_twin(kind: Any, path: str) -> tuple[type, Any, Any]:
+    """Return the type in JSON for such a type, and the conversions. They are None if needless."""
+    if hasattr(kind, "get_secret_value"):
+        raise TypeError(
+            f"`{path}` is a {kind.__name__}, but the log and its backups would show its value: "
+            "store a hash, or use `str`"
+        )
+    adapter = sys.modules["pydantic"].TypeAdapter(kind)
+    schema = adapter.core_schema
+    if plain := _VALIDATED.get(schema.get("schema", schema)["type"]):
+        return plain, None, None
+
+    def pack(value: object) -> object:
+        text = str(value)
+        if adapter.validate_python(text) != value:
+            raise ValueError(f"`{path}` is {short_repr(value)}, which is no {kind.__name__}")
+        return text
+
+    return str, pack, adapter.validate_python
+
+
+def fields_of(kind: Any) -> list[tuple[str, Any, Any, Any]]:
+    """Return the name, the hint, the default and the default factory of each field."""
+    kind.model_rebuild()  # a hint can name a class that was defined later
+    return [
+        (
+            name,
+            field.annotation,
+            MISSING if field.is_required() or field.default_factory else field.default,
+            field.default_factory,
+        )
+        for name, field in kind.model_fields.items()
+    ]
+
+
+def has_post_init(kind: Any) -> bool:
+    return bool(getattr(kind, "__pydantic_post_init__", None))
+
+
+def constructor_of(kind: Any) -> Callable[[dict[str, Any], set[str]], Any]:
+    """Return a function that creates a model from its values and `model_fields_set`.
+
+    It calls no validator. `model_construct` would be slower, and can take the name of one field for
+    the alias of another.
+    """
+    is_table = kind.model_config.get("table")
+    allows_extra = kind.model_config.get("extra") == "allow"
+    calls_post_init = has_post_init(kind)
+
+    def construct(values: dict[str, Any], fields_set: set[str]) -> Any:
+        if is_table:  # SQLAlchemy needs the `__init__` of SQLModel, which validates no table
+            model = kind(**values)
+            object.__setattr__(model, "__pydantic_fields_set__", fields_set)
+            return model
+        model = object.__new__(kind)
+        model.__setstate__(  # as `pickle` does
+            {
+                "__dict__": values,
+                "__pydantic_fields_set__": fields_set,
+                "__pydantic_extra__": {} if allows_extra else None,
+                "__pydantic_private__": None,
+            }
+        )
+        if calls_post_init:
+            model.model_post_init(None)  # it also creates the private attributes
+        return model
+
+    return construct
+
+
+def has_more_than_fields(model: Any) -> bool:
+    return bool(model.__pydantic_extra__ or model.__pydantic_private__)
+
+
+def check_copy(model: Any, copy: Any) -> None:
+    """Raise ValueError if `model` has data beside its fields that `copy` lacks."""
+    name = type(model).__name__
+    if extra := model.__pydantic_extra__:
+        raise ValueError(f"`{name}` has no field {next(iter(extra))!r:.60}: declare it")
+    if model.__pydantic_private__ != copy.__pydantic_private__:
+        raise ValueError(f"the private attributes of `{name}` would not arrive: use fields")
