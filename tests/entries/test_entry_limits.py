@@ -72,6 +72,11 @@ def test_values_with_a_slow_check_count(hint: Any, value: Any) -> None:
             check(data)
 
 
+def test_long_data_that_is_no_json_has_the_usual_error() -> None:
+    with pytest.raises(ValueError, match="the leader cannot read it"):
+        EntryAdmission(release(set[int])).admit(bytes(100_000))
+
+
 def test_the_items_of_a_long_list_are_checked_for_the_other_release() -> None:
     old, new = release(list[int]), release(list[int | None])
     admit, schemas = EntryAdmission(new).admit, EntryAdmission(old).schemas
