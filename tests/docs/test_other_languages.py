@@ -125,7 +125,7 @@ async def test_a_call_after_a_refused_one_needs_another_predecessor() -> None:
         since = (await stub.GetPeers(Empty())).applied_index
         tag = {"caller": uuid.uuid4().bytes, "since": since, "lowest_pending": 7}
         await stub.Propose(ProposeArgs(msg=INCREMENT, number=7, **tag))
-        eight = ProposeArgs(msg=bytes(5_000_000), number=8, after=7, **tag)
+        eight = ProposeArgs(msg=bytes(7_000_000), number=8, after=7, **tag)
         assert type(await error_of(stub.Propose(eight))) is errors.ProposalTooLarge
         nine = ProposeArgs(msg=INCREMENT, number=9, after=8, **tag)
         assert type(await error_of(stub.Propose(nine))) is errors.Rejected

@@ -9,8 +9,11 @@ from typing import Any
 import pytest
 from pydantic import create_model
 
-from raftify import AbstractLogEntry, ConfigError
+from raftify import AbstractLogEntry, ConfigError, DataclassStateMachine
 from raftify.entries.encoding import EntryAdmission, decoder_of
+from raftify.errors import ProposalTooLarge
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.simulation import simulated
 
 
 def release(hint: Any, *fields: Any) -> Any:
@@ -101,3 +104,25 @@ def test_no_member_changes_an_item_of_a_long_list() -> None:
 def test_a_long_list_is_not_taken_for_the_default() -> None:
     data = release(list[Point])([Point(VECTORS[0])]).encode()
     assert json.loads(data)["$defaults"] == ["value.tags"]
+
+
+@dataclass
+class Upload(AbstractLogEntry[int]):
+    data: bytes
+
+
+@dataclass
+class Sizes(DataclassStateMachine):
+    entry_type = Upload
+
+    def apply(self, entry: Upload) -> int:
+        return len(entry.data)
+
+
+@simulated(machine=Sizes)
+async def test_four_mib_of_bytes_fit_and_a_refusal_names_the_cause(
+    cluster: SimulatedCluster,
+) -> None:
+    assert await cluster.client().propose(Upload(bytes(4 << 20))) == 4 << 20
+    with pytest.raises(ProposalTooLarge, match="4/3"):
+        await cluster.client().propose(Upload(bytes(5 << 20)))

@@ -1,5 +1,6 @@
 """A time in an entry or a query keeps its zone."""
 
+import asyncio
 import json
 import logging
 from dataclasses import dataclass, field, make_dataclass
@@ -16,6 +17,7 @@ from raftify.entries import zones
 from raftify.entries.encoding import EntryAdmission, json_result_codec
 from raftify.entries.zones import ZoneError
 from raftify.errors import UnsupportedCommand
+from raftify.machines import dataclass_classes
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 
@@ -189,8 +191,31 @@ async def test_a_member_without_these_rules_pauses_and_names_the_zone(
         patch.setattr(zones, "ZoneInfo", lambda _name: ZoneInfo(found))
         cluster.logger = logging.getLogger(__name__)
         member.start()
-        await cluster.until(lambda: "cannot decode entry" in caplog.text)
+        await cluster.until(lambda: bool(member.runtime.state.pause))
         assert "the time zone 'Europe/Berlin'" in caplog.text
+        assert "Europe/Berlin" in member.runtime.state.pause
         assert member.machine.meetings == []
         with pytest.raises(UnsupportedCommand, match="Europe/Berlin"):
             await cluster.client().propose(b'{"NextWeek":{"at":"%b"}}' % TEXT.encode())
+
+
+@simulated(machine=Calendar)
+async def test_a_member_without_the_zone_also_pauses_at_a_copy_of_the_state(
+    cluster: SimulatedCluster,
+) -> None:
+    leader = await cluster.leader()
+    member = next(node for node in cluster.running() if node is not leader)
+    member.crash()
+    await leader.raft.propose(NextWeek(NINE))
+    await cluster.converge()
+    with pytest.MonkeyPatch.context() as patch:
+        for module in zones, dataclass_classes:
+            patch.setattr(module, "ZoneInfo", lambda _name: ZoneInfo("Mars/Olympus"))
+        member.start()
+        await asyncio.sleep(20)
+        assert member in cluster.running()
+        assert "Europe/Berlin" in member.runtime.state.pause
+    member.crash()
+    member.start()
+    await cluster.converge()
+    assert member.machine.meetings == leader.machine.meetings

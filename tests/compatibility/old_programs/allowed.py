@@ -54,4 +54,16 @@ EDITS = [
         new="raftify-cli 0.4.0",
         step="Install 0.4 on all machines",
     ),
+    Edit(
+        "docs/state-machines/testing.md",
+        old="19 passed",
+        new="21 passed",
+        step="The suite has two more tests.",
+    ),
+    Edit(
+        "docs/programs/other-languages.md",
+        old="bytes(5_000_000)",
+        new="bytes(7_000_000)",
+        step="To keep the old limit, set `max_proposal_bytes` to 4 MiB.",
+    ),
 ]
