@@ -44,8 +44,9 @@ class Edit:
         return text.replace(self.old, self.new)
 
 
-#: The step for each line of `names.differences`. The failed test prints these lines.
-NAMES = {}
+#: The step for each line of `names.differences`. The failed test prints these lines. A star
+#: stands for any text, for a member that many classes inherit.
+NAMES = {"raftify.*.reason: removed": "Decide by the class of an error instead of its `reason`"}
 
 EDITS = [
     Edit(

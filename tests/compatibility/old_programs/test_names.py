@@ -7,6 +7,7 @@ release extends. The list of this test never changes, and it also has members an
 from __future__ import annotations
 
 import argparse
+import fnmatch
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
@@ -21,8 +22,10 @@ from tests.docs import quotations
 def test_the_differences_are_the_allowed_ones():
     exports, old = documented_names()
     found = names.differences(old, names.describe(exports))
-    assert not found - NAMES.keys(), "\n".join(["no upgrade step:", *sorted(found - NAMES.keys())])
-    assert not NAMES.keys() - found, "these entries of allowed.py are stale"
+    allowed = {pattern: fnmatch.filter(found, pattern) for pattern in NAMES}
+    others = found.difference(*allowed.values())
+    assert not others, "\n".join(["no upgrade step:", *sorted(others)])
+    assert all(allowed.values()), "an entry of allowed.py is stale"
 
 
 def test_the_command_lines_of_all_pages_are_valid(tmp_path, monkeypatch, capsys):
