@@ -77,3 +77,26 @@ def test_a_random_text_of_django_is_refused():
     crypto = pytest.importorskip("django.utils.crypto")
     with pytest.raises(CheckFailed):
         CallChecks(Program()).apply(lambda: crypto.get_random_string(8))
+
+
+@pytest.mark.parametrize("factory", [datetime.now, time.time, uuid.uuid4])
+@pytest.mark.parametrize("is_table", [False, True])
+def test_a_volatile_default_of_a_model_is_refused_unless_the_field_is_given(factory, is_table):
+    sqlmodel = pytest.importorskip("sqlmodel")
+    registry = orm.registry()
+
+    class Base(sqlmodel.SQLModel, registry=registry):
+        pass
+
+    class Row(
+        Base if is_table else pytest.importorskip("pydantic").BaseModel,
+        **{"table": True} if is_table else {},
+    ):
+        id: int = sqlmodel.Field(1, primary_key=True)
+        value: type(factory()) = sqlmodel.Field(default_factory=factory)
+
+    given, checks = Row(), CallChecks(Program())
+    assert checks.apply(lambda: Row(value=given.value)).value == given.value
+    assert checks.apply(given.model_dump)["value"] == given.value
+    with pytest.raises(CheckFailed):
+        checks.apply(Row)
