@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 from pathlib import Path
 
 import pytest
-import yaml
 
 from raftify.cli.url_network import UrlNetwork
 from tests.support.ports import free_port
@@ -39,8 +39,7 @@ async def test_the_proxy_of_the_environment_is_ignored(monkeypatch: pytest.Monke
 
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{free_port()}")
     monkeypatch.setenv("no_proxy", "")
-    compose = yaml.safe_load(COMPOSE.read_text(encoding="utf-8"))
-    *_, options, check = compose["services"]["node1"]["healthcheck"]["test"]
+    [(options, check)] = re.findall(r"- python\n +- (.*)\n +- (.*)", COMPOSE.read_text("utf-8"))
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         assert await UrlNetwork("http://{address}/raft", 20)(address, b"") == b"direct"
