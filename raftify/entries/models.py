@@ -9,7 +9,9 @@ import sys
 from collections.abc import Callable
 from dataclasses import MISSING
 from datetime import date, datetime
-from typing import Any, Final
+from enum import Enum
+from types import UnionType
+from typing import Any, Final, Literal, Union, cast, get_args, get_origin
 
 from raftify.errors.arguments import short_repr
 
@@ -39,6 +41,9 @@ def scalar_twin(kind: Any, path: str) -> tuple[type, Any, Any]:
     schema = adapter.core_schema
     if plain := _VALIDATED.get(schema.get("schema", schema)["type"]):
         return plain, None, None
+    # The validator runs in each decode, and that of `ImportString` would import any module.
+    if not kind.__module__.startswith(("pydantic.networks", "pydantic_core")):
+        raise TypeError(f"`{path}` is a {kind.__name__}, which an entry cannot hold: use `str`")
 
     def pack(value: object) -> object:
         text = str(value)
@@ -52,15 +57,27 @@ def scalar_twin(kind: Any, path: str) -> tuple[type, Any, Any]:
 def fields_of(kind: Any) -> list[tuple[str, Any, Any, Any]]:
     """Return the name, the hint, the default and the default factory of each field."""
     kind.model_rebuild()  # a hint can name a class that was defined later
+    has_values = kind.model_config.get("use_enum_values")
     return [
         (
             name,
-            field.annotation,
+            _with_enum_values(field.annotation) if has_values else field.annotation,
             MISSING if field.is_required() or field.default_factory else field.default,
             field.default_factory,
         )
         for name, field in kind.model_fields.items()
     ]
+
+
+def _with_enum_values(hint: Any) -> Any:
+    """With `use_enum_values`, a model has the value of a member, and not the member."""
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        values = tuple(member.value for member in hint)
+        return cast("Any", Literal)[values]
+    origin, arguments = get_origin(hint), tuple(map(_with_enum_values, get_args(hint)))
+    if arguments == get_args(hint):
+        return hint
+    return cast("Any", Union if origin is UnionType else origin)[arguments]
 
 
 def has_post_init(kind: Any) -> bool:
@@ -74,6 +91,11 @@ def constructor_of(kind: Any) -> Callable[[dict[str, Any], set[str]], Any]:
     the alias of another.
     """
     is_table = kind.model_config.get("table")
+    if is_table and kind.model_config.get("validate_assignment"):
+        raise TypeError(
+            f"the validators of the table {kind.__name__} would run again on each member: use its "
+            "base without `table=True`"
+        )
     allows_extra = kind.model_config.get("extra") == "allow"
     calls_post_init = has_post_init(kind)
 

@@ -18,6 +18,7 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, time
 from decimal import Decimal
@@ -33,6 +34,7 @@ from raftify.errors.arguments import short_repr
 _TIMES: Final = (datetime, time)
 #: The scalars that plain JSON values do not describe. A `float` would lose digits of a `Decimal`.
 _SPECIAL: Final = TIME_TYPES | {"decimal"}
+_ZONE_SUFFIX: Final = re.compile(rb':\d\d(\.\d{1,9})?\[[^"\[]*\]"')
 
 _encode = msgspec.json.Encoder().encode
 _decode = msgspec.json.Decoder().decode
@@ -40,6 +42,11 @@ _decode = msgspec.json.Decoder().decode
 
 class ZoneError(ValueError):
     """This machine lacks the zone of a time, or has other rules for it."""
+
+
+def may_have_zone(data: bytes) -> bool:
+    """Return True if a text in the JSON `data` ends like a time with a zone."""
+    return b']"' in data and _ZONE_SUFFIX.search(data) is not None
 
 
 def has_zone(entry: object, names: Iterable[str]) -> bool:
@@ -106,15 +113,19 @@ class ZoneDecoder:
             }
             for record in schema
         ]
+        shapes = shapes_in(schema, [Shape(records=[0])])
+        self._has_decimals = any("decimal" in shape.scalars for shape in shapes)
 
     def decode(self, data: bytes | msgspec.Raw) -> Any:
         """Return the entry. Raise ZoneError, or msgspec.ValidationError for a wrong type."""
-        plain = self._restore(Shape(records=[0]), _decode(data), decode_exactly(data))
+        value = _decode(data)
+        exact = decode_exactly(data) if self._has_decimals else value  # this is much slower
+        plain = self._restore(Shape(records=[0]), value, exact)
         return msgspec.convert(plain, self._kind, str_keys=True)
 
     def _restore(self, shape: Shape, value: Any, exact: Any) -> Any:
         """Return `value` with objects for its zoned times. `exact` has its fractions as texts."""
-        if type(value) is float and "decimal" in shape.scalars:
+        if type(value) is float and "decimal" in shape.scalars and "float" not in shape.scalars:
             return Decimal(bytes(exact).decode())
         if type(value) is list:
             shapes = shape.item_shapes(len(value))

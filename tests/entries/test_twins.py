@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
+from enum import Enum
 from ipaddress import ip_address
 from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
 from uuid import UUID, uuid4
@@ -308,3 +309,23 @@ async def test_models_work_on_each_node_and_in_a_replay(cluster: SimulatedCluste
         node.start()
     await cluster.converge()
     assert [node.machine.item for node in cluster.running()] == [patched] * 3
+
+
+@pytest.mark.parametrize(
+    "hint", [str | pydantic.HttpUrl, list[Change] | list[Item], pydantic.ImportString]
+)
+def test_a_type_that_could_arrive_as_another_one_is_refused(hint: Any) -> None:
+    with pytest.raises(ConfigError):
+        EntryAdmission(model(value=(hint, ...)))
+
+
+def test_a_model_with_use_enum_values_gets_the_values() -> None:
+    status = Enum("status", {"OPEN": "open"})
+
+    class Put(BaseModel, AbstractLogEntry):
+        model_config = ConfigDict(use_enum_values=True)
+        one: status
+        many: list[status] | None
+
+    copy = Put.decode(Put(one=status.OPEN, many=[status.OPEN]).encode())
+    assert (copy.one, copy.many) == ("open", ["open"])

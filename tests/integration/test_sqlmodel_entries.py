@@ -2,10 +2,11 @@
 
 from dataclasses import dataclass
 
+import pytest
 from pydantic import EmailStr
 from sqlmodel import Field, Relationship, Session, SQLModel, create_engine
 
-from raftify import AbstractLogEntry
+from raftify import AbstractLogEntry, ConfigError
 from raftify.entries.typed import result_codec
 
 
@@ -54,3 +55,12 @@ def test_a_session_takes_the_row_of_an_entry_and_its_row_is_a_result() -> None:
     engine.dispose()
     expected = {"email": "ann@example.com", "age": None, "id": 1, "team_id": None}
     assert [codec.decode(data).model_dump() for data in results] == [expected] * 2
+
+
+def test_a_table_whose_validators_would_run_again_is_refused():
+    class Login(SQLModel, AbstractLogEntry, table=True):
+        model_config = {"validate_assignment": True}
+        name: str = Field(primary_key=True)
+
+    with pytest.raises(ConfigError, match="validators"):
+        Login(name="ann").encode()

@@ -289,3 +289,17 @@ def test_a_change_of_a_model_outside_the_state_is_undone() -> None:
 def test_pydantic_is_not_imported() -> None:
     code = "import sys, raftify.machines.dataclass; sys.exit('pydantic' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize("text", ["2027-01-01T00:00:00Z", "2027-01-01T00:00:00+05:30"])
+def test_a_snapshot_holds_a_time_that_pydantic_has_parsed(text: str) -> None:
+    kind = make_dataclass(
+        "State",
+        [("user", User | None, None)],
+        bases=(DataclassStateMachine,),
+        namespace={"apply": None},
+    )
+    state, restored = kind(User(eMail="ann@example.org", seen=text)), kind()
+    restored.restore(state.snapshot())
+    assert restored.user.seen.isoformat() == state.user.seen.isoformat()
+    assert restored.digest() == state.digest()
