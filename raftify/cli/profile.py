@@ -210,7 +210,7 @@ class ProfileParser(argparse.ArgumentParser):
         others = self._get_positional_actions()[1:]
         if not args or not others:
             return bool(args)
-        if others[0].type is not Path and _ADDRESSES.fullmatch(args[0]):
+        if others[0].type is not Path and ":" in args[0] and _ADDRESSES.fullmatch(args[0]):
             return True  # no id and no name has this form, so the next error names what is missing
         given = self._count_positionals(args)
         if given <= sum(each.nargs != "?" for each in others):
