@@ -41,8 +41,6 @@ _TABLES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpa
 _COUNT_ORPHANS: Final = "SELECT count(*) FROM pragma_foreign_key_check(CAST(? AS TEXT))"
 #: A program must not be able to name the savepoint of an entry.
 _ENTRY: Final = f"entry_{secrets.token_hex(8)}"
-_BEGIN_ENTRY: Final = f"SAVEPOINT {_ENTRY}"
-_END_ENTRY: Final = f"RELEASE {_ENTRY}"
 
 
 class Transactions:
@@ -59,6 +57,9 @@ class Transactions:
         self._db = db
         self._functions = functions
         self._wal = wal
+        self._begin_savepoint = db.own_in_entry(f"SAVEPOINT {_ENTRY}")
+        self._end_savepoint = db.own_in_entry(f"RELEASE {_ENTRY}")
+        self._write_index = db.own_in_entry(_STORE_INDEX)
         self._schema_hash = schema_hash
         [(self.stored_index, self._version)] = db.own("SELECT applied, version FROM _raftify")
         self.log_id = ""
@@ -84,7 +85,7 @@ class Transactions:
             self._begin(self._foreign_keys)
         elif not db.in_transaction:
             raise _lost_batch()
-        db.own(_BEGIN_ENTRY)
+        self._begin_savepoint()
         self._has_savepoint = True
         self._store_index(index)
 
@@ -154,12 +155,12 @@ class Transactions:
             )
 
     def _store_index(self, index: int) -> None:
-        self._db.own(_STORE_INDEX, index, self.log_id, self._schema_hash, self._version)
+        self._write_index(index, self.log_id, self._schema_hash, self._version)
         self._db.reset_total_changes()
         self._running_index = index
 
     def _release(self) -> None:
-        self._db.own(_END_ENTRY)
+        self._end_savepoint()
         self._has_savepoint = False
 
     def _commit(self, index: int) -> None:
