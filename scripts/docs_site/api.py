@@ -22,7 +22,14 @@ _PRIVATE_CONSTRUCTORS = {
     "SimulatedNode",
 }  # fmt: skip
 #: The places in which the overview's names are searched.
-_OWNERS = ("raftify.Raft.", "raftify.", "raftify.monitoring.", "raftify.testing.", "")
+_OWNERS = (
+    "raftify.Raft.",
+    "raftify.",
+    "raftify.monitoring.",
+    "raftify.testing.",
+    "raftify.sqlalchemy.",
+    "",
+)
 
 
 class Reference:

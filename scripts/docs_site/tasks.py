@@ -11,7 +11,7 @@ _TASKS = {
         "open ready run lifespan quit close wait_until_stopped bootstrap initialize handle"
     ),
     "Write": "propose propose_many session",
-    "Read": "read query wait_for read_index state_machine read_state",
+    "Read": "read query wait_for wait_for_version read_index state_machine read_state",
     "Membership": (
         "add_learner change_membership change_config add_peers request_id join_cluster leave "
         "set_peers get_id get_peers get_cluster_view addresses"
