@@ -56,6 +56,8 @@ async def test_a_snapshot_inside_a_batch_has_its_stamp(cluster):
     results = [each.decode() for each in await batch]
     leader.crash(power_lost=False)
     leader.start()
+    await asyncio.sleep(10)
+    assert leader.machine.lines == results
     assert await lines_of(cluster) == results
     assert len({*map(time_of, results)}) == 1
 
