@@ -128,6 +128,7 @@ def test_a_client_works_after_an_event_loop_that_did_not_cancel_its_tasks() -> N
     assert propose(5) == b"applied x"
     asyncio.run(client.close())
     # asyncio logs an error for each abandoned task. This must not happen during a later test.
+    client = cluster = None  # they still refer to these tasks
     gc.collect()
 
 
