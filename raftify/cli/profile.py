@@ -276,7 +276,8 @@ class ProfileParser(argparse.ArgumentParser):
         while (at := self._first_positional(args)) < len(args):
             if "--" in args[:at]:
                 return count + len(args) - at
-            count, args = count + 1, args[at + 1 :]
+            count += 1
+            args = args[at + 1 :]
         return count
 
     def _first_positional(self, args: list[str]) -> int:

@@ -53,7 +53,8 @@ def check_local_user(peer: str, listeners: Iterable[Address]) -> None:
         users = {user for each in listeners if (user := _owner(caller, each)) is not None}
         observed = f"the caller is user {max(users)}" if users else "the caller's user is unknown"
     except OSError as error:
-        users, observed = set(), f"the kernel does not name the caller's user ({error.strerror})"
+        users = set()
+        observed = f"the kernel does not name the caller's user ({error.strerror})"
     if not users or not users <= {0, os.geteuid()}:
         raise PermissionDenied(
             f"{observed}, but a node without a secret serves only its own user and root. Run the "
