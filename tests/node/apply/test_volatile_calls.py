@@ -155,10 +155,30 @@ async def test_a_cancellation_reaches_a_watched_coroutine():
     assert seen == ["ended"]
 
 
-def test_a_profiler_keeps_its_results():
-    with cProfile.Profile() as profile:
+def test_cprofile_hides_no_mistake_and_continues_after_the_check():
+    def later(): ...
+
+    def caller():
         CallChecks(Plain()).apply(local)
-    assert [each.callcount for each in profile.getstats() if each.code is local.__code__] == [1]
+        later()
+        with pytest.raises(CheckFailed, match="reads the clock"):
+            CallChecks(Plain()).apply(lambda _: time.time())
+        later()
+
+    with cProfile.Profile() as profile:
+        caller()
+    [calls] = [each.calls for each in profile.getstats() if each.code is caller.__code__]
+    assert [each.callcount for each in calls if each.code is later.__code__] == [2]
+
+
+def test_a_profile_function_of_the_program_keeps_its_events():
+    seen = []
+    sys.setprofile(lambda frame, event, _: seen.append((frame.f_code, event)))
+    try:
+        CallChecks(Plain()).apply(local)
+    finally:
+        sys.setprofile(None)
+    assert seen.count((local.__code__, "call")) == 1
 
 
 def test_a_long_call_is_watched_only_at_its_beginning():
