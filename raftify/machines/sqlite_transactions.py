@@ -92,7 +92,8 @@ class Transactions:
     def end_entry(self, *, may_wait: bool = False) -> None:
         """Complete the entry. With `may_wait`, its commit can wait for `end_batch`."""
         db = self._db
-        db.close_cursors()
+        if db.cursors:
+            db.close_cursors()
         db.check()
         if may_wait and not db.commits_each_entry:
             self._release()
