@@ -120,6 +120,8 @@ class RaftLog:
         position = index - unstable.offset
         if 0 <= position < len(unstable.entries):
             return unstable.entries[position].term
+        if position < 0 and index >= self.committed and unstable.snapshot is None:
+            return self.store.term(index)  # optimized: no compaction passes the commit index
         if index < self.first_index() - 1 or index > self.last_index():
             return 0
         term = unstable.maybe_term(index)
@@ -137,8 +139,8 @@ class RaftLog:
     def match_term(self, index: int, term: int) -> bool:
         """Return True if the log has an entry with this index and term."""
         try:
-            # `term` returns 0 for indexes after the end, so check the index as well.
-            return index <= self.last_index() and self.term(index) == term
+            # `term` returns 0 for indexes after the end, so that term needs a check of the index.
+            return self.term(index) == term and (term != 0 or index <= self.last_index())
         except (Compacted, Unavailable):
             return False
 
@@ -427,6 +429,8 @@ class RaftLog:
 
     def has_next_entries_since(self, index: int) -> bool:
         """Return True if `next_entries_since` would return entries."""
+        if self.committed <= index:
+            return False
         upper = self.applied_index_upper_bound()
         return upper > index and upper >= self.first_index()
 

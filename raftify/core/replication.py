@@ -185,8 +185,8 @@ def handle_append_response(core: RaftCore, message: Message) -> None:
             f"node {message.from_} acknowledged entry {message.index}, but the leader's log ends "
             f"at {core.raft_log.last_index()}"
         )
-    if max(message.request_snapshot, message.reject_hint) > core.raft_log.last_index() and (
-        message.request_snapshot != INVALID_INDEX
+    if message.request_snapshot != INVALID_INDEX and (
+        max(message.request_snapshot, message.reject_hint) > core.raft_log.last_index()
     ):
         raise MalformedMessage(
             f"node {message.from_} requested a snapshot at index {message.request_snapshot} for "
