@@ -52,6 +52,8 @@ class ApprovalExchange:
         self._mixed = mixed
         #: The term whose leader has last transferred its role to this node.
         self._transferred_term: int | None = None
+        #: The last limit that the applier has got.
+        self._limit = 0
 
     def on_message(self, message: Message) -> None:
         """Record what a message says about approvals. It is true also if its term is old."""
@@ -66,15 +68,18 @@ class ApprovalExchange:
         else:
             self._approvals.on_approval(message.approved)
 
-    def add_approvals(self, messages: Iterable[Message]) -> None:
-        """Write the approval into the appends and heartbeats among `messages`."""
-        applied = self._state.applied
+    def add_approvals(self, messages: Iterable[Message], for_appends: int) -> None:
+        """Write the approval into the appends and heartbeats among `messages`.
+
+        Args:
+            for_appends: the applied index that `CommitBroadcaster` has chosen for the appends.
+        """
         for message in messages:
             # A late member gets an approval within the entries that it has, and applies meanwhile.
             if message.msg_type is _APPEND:
-                index = min(applied, message.index + len(message.entries))
+                index = min(for_appends, message.index + len(message.entries))
             elif message.msg_type is _HEARTBEAT:
-                index = min(applied, message.commit)
+                index = min(self._state.applied, message.commit)
             else:
                 continue
             message.approved = self._condition.last_whole(index)
@@ -87,8 +92,13 @@ class ApprovalExchange:
                 message.approved, message.closed_terms = report
                 message.mixed_until = self._mixed.last_index
 
-    def advance(self) -> None:
-        """Pass the state of the core to `Approvals`, and its limit to the applier."""
+    def advance(self, *, is_writing: bool = False) -> None:
+        """Pass the state of the core to `Approvals`, and its limit to the applier.
+
+        Args:
+            is_writing: this follower has just begun to write new entries. The limit then rises only
+                at the next call, because `apply` would hold the GIL and delay the response.
+        """
         raw = self._raw
         approvals = self._approvals
         state = self._state
@@ -103,7 +113,8 @@ class ApprovalExchange:
             self._notes.on_term()
         committed = raw.committed
         state.applicable = committed if has_role else min(committed, approvals.approved)
-        self._applier.apply_up_to(approvals.limit)
+        self._limit = min(approvals.limit, self._limit) if is_writing else approvals.limit
+        self._applier.apply_up_to(self._limit)
 
     def _can_begin(self, term: int, processed: int) -> bool:
         """Return True if the leader of `term` may begin to apply entries that are not approved."""
