@@ -17,9 +17,9 @@ from tests.support.simulation import follower, simulated
 MIB = 1 << 20
 
 
-def limits(config: Config, size: int) -> SnapshotLimits:
+def limits(config: Config, size: int, stall_ms: int = 0) -> SnapshotLimits:
     return SnapshotLimits.of(
-        config, Snapshot(SnapshotDescriptor("a", size, 0, Membership()).encode())
+        config, Snapshot(SnapshotDescriptor("a", size, 0, Membership(), stall_ms).encode())
     )
 
 
@@ -30,6 +30,12 @@ def test_only_the_defaults_grow() -> None:
         snapshot_entries=100_000, snapshot_bytes=0, snapshot_keep_entries=0, snapshot_keep_bytes=5
     )
     assert limits(config, 2048 * MIB) == (100_000, 0, 0, 5)
+
+
+def test_a_slow_snapshot_raises_only_the_default_for_entries() -> None:
+    assert limits(Config(), 30 * MIB, stall_ms=100).entries == 100_000
+    assert limits(Config(), 30 * MIB, stall_ms=3000) == (3_000_000, 256 * MIB, 10_000, 256 * MIB)
+    assert limits(Config(snapshot_entries=7), 30 * MIB, stall_ms=3000).entries == 7
 
 
 def test_the_settings_are_checked() -> None:
