@@ -1,0 +1,85 @@
+"""A follower applies steady writes in few batches, unless one of its callers waits for them."""
+
+import asyncio
+from contextlib import contextmanager
+
+from raftify import AbstractStateMachine
+from raftify.node.loop import commit_broadcaster
+from raftify.testing.simulation import LinkConditions
+from tests.support.simulation import follower, simulated
+
+WRITES = 200
+
+
+class Batches(AbstractStateMachine):
+    def __init__(self):
+        self.applied = 0
+        self.events = []
+
+    @contextmanager
+    def batch(self):
+        self.events.append("batch")
+        yield
+
+    async def apply(self, data):
+        self.applied += 1
+        return b""
+
+    def snapshot(self):
+        return self.applied.to_bytes(8)
+
+    def restore(self, data):
+        self.applied = int.from_bytes(data)
+
+
+async def start(cluster):
+    cluster.make_machine = Batches
+    await cluster.start(3)
+    await cluster.converge()
+    cluster.network.set_conditions(LinkConditions(delay=0.0005, jitter=0))
+    return await cluster.leader(), await follower(cluster)
+
+
+async def write(node):
+    """Return the seconds for `WRITES` writes, one after another."""
+    clock = asyncio.get_running_loop().time
+    began = clock()
+    for _ in range(WRITES):
+        await node.raft.propose(b"x")
+    return clock() - began
+
+
+@simulated(0)
+async def test_steady_writes_share_the_batches_of_a_follower(cluster):
+    leader, other = await start(cluster)
+    machine = other.raft.state_machine()
+    machine.events.clear()
+    seconds = await write(leader)
+    assert seconds / WRITES < commit_broadcaster._INTERVAL / 4
+    assert len(machine.events) < WRITES / 3
+    await asyncio.sleep(0.02)
+    assert machine.applied == WRITES
+
+
+@simulated(0)
+async def test_a_write_on_a_follower_does_not_wait_for_the_interval(cluster):
+    _, other = await start(cluster)
+    assert await write(other) / WRITES < commit_broadcaster._INTERVAL / 3
+
+
+@simulated(0)
+async def test_a_follower_responds_before_it_applies(cluster):
+    leader, other = await start(cluster)
+    applier = other.runtime._applier
+    allow = applier.apply_up_to
+    was_writing = []
+
+    def apply_up_to(index):
+        if index > applier._target:
+            was_writing.append(bool(other.runtime._ready_loop._in_flight))
+        allow(index)
+
+    vars(applier)["apply_up_to"] = apply_up_to
+    await write(leader)
+    # Only a tick or another message begins a batch during a write.
+    assert was_writing.count(False) > was_writing.count(True)
