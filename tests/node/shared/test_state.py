@@ -92,7 +92,7 @@ async def test_expired_waiters_use_no_memory() -> None:
     for index in range(1, 50):
         with pytest.raises(DeadlineExceeded):
             await state.wait_for_applied(index, timeout=1)
-    assert (state._apply_waiters, state._awaited_indexes) == ({}, [])
+    assert (state._index_waiters._waiters, state._index_waiters.indexes) == ({}, [])
 
 
 @pytest.mark.parametrize(("node_id", "has_joined"), [(1, True), (2, False), (3, True), (4, False)])
