@@ -6,6 +6,7 @@ The parts are:
   alone     a library that would disturb the others in the part fast
   slow      `raft.propose` with 1 ms added to each flush
   busy      `raft.propose` with 1 ms of other work in each iteration of the event loops
+  web       `raft.propose` in the handler of a web server, with one write in each request
   clients   `RaftServiceClient.propose` beside etcd with its clients
 """
 
@@ -45,6 +46,7 @@ def parts_with(libraries: Sequence[System], checkout: Path | None = None) -> Par
             Load(report.SLOW_WRITE, "write", rows(*(s for s in libraries if not s.skips_slow_disk)))
         ],
         "busy": [Load(report.BUSY_WRITE, "write", rows(catalog.BUSY))],
+        "web": [Load(report.WEB_WRITE, "write", rows(catalog.WEB))],
         "clients": [Load(report.CLIENT_WRITE, "write", clients)],
     }
 

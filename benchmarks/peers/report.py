@@ -19,6 +19,7 @@ WRITE = "write on the leader"
 SLOW_WRITE = "the same, slow disk"
 FOLLOWER_WRITE = "write on a follower"
 BUSY_WRITE = "write in a busy program"
+WEB_WRITE = "write behind a web server"
 READ = "read on the leader"
 CLIENT_WRITE = "write of a client"
 #: Names of settings.
@@ -55,7 +56,7 @@ class Report:
 
     def blocks(self) -> dict[str, str]:
         """Return the generated texts by name."""
-        calls = (WRITE, SLOW_WRITE, FOLLOWER_WRITE, BUSY_WRITE, READ, CLIENT_WRITE)
+        calls = (WRITE, SLOW_WRITE, FOLLOWER_WRITE, BUSY_WRITE, WEB_WRITE, READ, CLIENT_WRITE)
         writes = (WRITE, CLIENT_WRITE)
         return {
             "rates": self._table("Per second", calls, RATE),

@@ -88,6 +88,12 @@ SERVICE = System(
     Program((*_WITH_SECRET, "benchmarks.stores")),
     client=(*_WITH_SECRET, "benchmarks.stores"),
 )
+WEB = System(
+    "raftify, dataclasses, aiohttp",
+    Program((*PYTHON, "benchmarks.peers.web"), ports_per_node=2),
+    client=(*PYTHON, "benchmarks.peers.web"),
+    max_in_flight=64,  # many systems allow a process only 1,024 files
+)
 ETCD_WITH_GO = System(
     "etcd, Go client", Program(ports_per_node=2), folder="etcd", is_own_client=True
 )
@@ -116,7 +122,8 @@ def from_checkout(system: System, directory: Path) -> System:
     def convert(command: tuple[str, ...]) -> tuple[str, ...]:
         return command and (*command[:-3], *command_with_checkout(directory, command[-1]))
 
-    program, title = Program(convert(system.program.command)), f"{system.title} in {directory.name}"
+    program = replace(system.program, command=convert(system.program.command))
+    title = f"{system.title} in {directory.name}"
     return replace(system, title=title, program=program, client=convert(system.client))
 
 
