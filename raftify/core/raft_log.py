@@ -121,7 +121,10 @@ class RaftLog:
         if 0 <= position < len(unstable.entries):
             return unstable.entries[position].term
         if position < 0 and index >= self.committed and unstable.snapshot is None:
-            return self.store.term(index)  # optimized: no compaction passes the commit index
+            try:  # optimized: a recent entry needs no check of the range
+                return self.store.term(index)
+            except Compacted:
+                pass
         if index < self.first_index() - 1 or index > self.last_index():
             return 0
         term = unstable.maybe_term(index)
