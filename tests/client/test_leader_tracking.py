@@ -94,7 +94,8 @@ async def test_a_slow_leader_is_kept_between_calls() -> None:
         await asyncio.sleep(5.0)
         await client.propose(b"it is confirmed", timeout=7.0)
         await asyncio.sleep(5.0)
-        await client.propose(b"no search", timeout=4.1)
+        # After such a pause, a proposal would need a further call, which fetches a recent index.
+        await client.query(b"no search", timeout=4.1)
 
 
 @virtual_time
@@ -318,7 +319,8 @@ async def test_all_attempts_share_one_deadline() -> None:
         cluster.nodes[1].script.extend(Overloaded("full") for _ in range(5))
         before = len(cluster.nodes[1].timeouts)
         await client.propose(b"2", timeout=3.0)
-    budgets = cluster.nodes[1].timeouts[before:]
+    calls = list(zip(cluster.nodes[1].calls, cluster.nodes[1].timeouts, strict=True))
+    budgets = [timeout for call, timeout in calls[before:] if call == "propose"]
     assert len(budgets) == 6
     assert budgets[0] == 3.0
     assert budgets == sorted(budgets, reverse=True)
