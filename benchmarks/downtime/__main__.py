@@ -3,6 +3,7 @@
 The events are:
 
   kill      the leader gets SIGKILL
+  lose      the leader's machine is lost; the nodes run in network namespaces
   freeze    the leader gets SIGSTOP, so its connections stay open
   restart   all nodes are killed, and start again
   new       all nodes start with empty directories
@@ -23,6 +24,7 @@ import sys
 import time
 from dataclasses import replace
 
+from benchmarks.downtime import namespaces
 from benchmarks.downtime.events import Experiment
 from benchmarks.downtime.report import Report
 from benchmarks.driver import RESULTS, InvalidRun, Program
@@ -33,7 +35,7 @@ from benchmarks.systems.catalog import ETCD, HASHICORP, PYTHON, System, Unavaila
 from examples.support.children import TOP, ChildFailed
 from raftify.config.secret import generate_secret
 
-_EVENTS = ["kill", "freeze", "restart", "new"]
+_EVENTS = ["kill", "lose", "freeze", "restart", "new"]
 _OTHER_EVENTS = ["stop", "none", "busy"]
 _NODE = "benchmarks.downtime.node"
 _ETCD_CLIENT = (*PYTHON, "benchmarks.downtime.etcd_client")
@@ -103,6 +105,15 @@ def prepare(arguments: argparse.Namespace, objections: list[str]) -> list[System
     return systems
 
 
+def possible_events(events: list[str], objections: list[str]) -> list[str]:
+    """Return the events that can run on this machine."""
+    if "lose" in events and (reason := asyncio.run(namespaces.why_unavailable())):
+        objections.append(f'skipped the event "lose": {reason}')
+        print(objections[-1], flush=True)
+        return [event for event in events if event != "lose"]
+    return events
+
+
 def main() -> int:
     arguments = parse()
     arguments.results.mkdir(parents=True, exist_ok=True)
@@ -120,11 +131,12 @@ def main() -> int:
     if selection != (_EVENTS, list(_SYSTEMS), 3) or arguments.checkout or arguments.secret:
         objections.append("the pages need the default events, systems and nodes")
     systems = prepare(arguments, objections)
+    events = possible_events(arguments.only, objections)
     if arguments.publish:
         report.exit_on_objections()
     exit_code = 0
     with machine.observe_machine(settings, _SPEED_SECONDS):
-        for event in arguments.only:
+        for event in events:
             for system in systems:
                 try:
                     asyncio.run(Experiment(system, arguments, report.samples).measure(event))

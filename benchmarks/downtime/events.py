@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from time import perf_counter
 
+from benchmarks.downtime.namespaces import NamespaceCluster
 from benchmarks.downtime.writer import Writer, writing
 from benchmarks.driver import Cluster
 from benchmarks.systems.catalog import System
@@ -20,6 +21,9 @@ from examples.support.children import Child, Children
 #: The range of the seconds before a fault. The nodes reconnect to a restarted one meanwhile. The
 #: time is random, so that the fault has no fixed distance to a heartbeat.
 _REST = (1.05, 1.15)
+#: Further seconds before a machine of raftify is lost. A node that has just started does not check
+#: the leader's machine, because it has not measured its round trips yet.
+_MEASURING_SECONDS = 2.2
 #: The seconds for which the event "none" is observed.
 _NO_FAULT_SECONDS = 0.2
 _BUSY_PROCESSES = 4
@@ -54,12 +58,14 @@ class Experiment:
         self._system = system
         self._arguments = arguments
         self._samples = samples
+        self._is_raftify = not system.folder
 
     async def measure(self, event: str) -> None:
         """Add the samples of `event`."""
         clusters = self._arguments.samples if event == "new" else 1
+        kind = NamespaceCluster if event == "lose" else Cluster
         for _ in range(clusters):
-            async with Cluster.create(
+            async with kind.create(
                 self._system.program, self._arguments.results, self._arguments.nodes
             ) as cluster:
                 seconds = await self._start_all(cluster)
@@ -74,8 +80,7 @@ class Experiment:
         """Start nodes together. Return the time of the start, for raftify after the imports."""
         began = perf_counter()
         nodes = [await cluster.start(index) for index in indexes]
-        is_raftify = not self._system.folder
-        if is_raftify:
+        if self._is_raftify:
             await asyncio.gather(*(node.call("cpu") for node in nodes))
             began = perf_counter()
             await asyncio.gather(*(node.call("start") for node in nodes))
@@ -102,6 +107,8 @@ class Experiment:
         client = await cluster.start_client(*self._system.client) if self._system.client else None
         for _ in range(1 if event == "busy" else self._arguments.samples):
             await asyncio.sleep(random.uniform(*_REST))
+            if event == "lose" and self._is_raftify:
+                await asyncio.sleep(_MEASURING_SECONDS)
             await self._measure_fault(cluster, client, event)
             stopped = set(range(self._arguments.nodes)) - cluster.nodes.keys()
             await self._start(cluster, stopped)
@@ -110,7 +117,7 @@ class Experiment:
     async def _measure_fault(self, cluster: Cluster, client: Child | None, event: str) -> None:
         await cluster.find_leader()
         term = cluster.term
-        ends_leader = event in ("kill", "stop", "freeze")
+        ends_leader = event in ("kill", "lose", "stop", "freeze")
         if client:
             nodes = cluster.nodes.values()
             survivors = [node for node in nodes if not (ends_leader and node is cluster.leader)]
@@ -135,6 +142,9 @@ class Experiment:
         match event:
             case "kill":
                 await cluster.leader.kill()
+            case "lose":
+                assert isinstance(cluster, NamespaceCluster)
+                await cluster.lose(cluster.leader_index)
             case "stop":
                 await cluster.leader.quit()
             case "freeze":

@@ -22,6 +22,8 @@ _LONG_MS = 300
 _COLUMNS = {
     ("kill", "node"): "Killed leader",
     ("kill", "client"): "The same, for a client",
+    ("lose", "node"): "Lost machine",
+    ("lose", "client"): "The same, for a client",
     ("freeze", "node"): "Frozen leader",
     ("freeze", "client"): "The same, for a client",
     ("restart", "node"): "Restart of all nodes",
@@ -87,7 +89,7 @@ class Report:
         """Write the chart into `folder`, if one of its events was measured."""
         titles = {
             "kill": "The leader's process is killed",
-            "freeze": "The leader's machine is lost",
+            "lose": "The leader's machine is lost",
         }
         panels = {
             text: found
@@ -99,7 +101,8 @@ class Report:
             note = (
                 f"Downtime of the writes, median of {count}; {self.settings['nodes']} nodes on one "
                 "machine. etcd 3.7, hashicorp/raft 1.8.\n"
-                "A frozen process stands for a lost machine. Short timers: a tenth of the default."
+                "A lost machine is a disconnected network namespace. "
+                "Short timers: a tenth of the default."
             )
             charts.draw_bars(folder / "downtime.svg", note, panels)
 
