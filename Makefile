@@ -111,7 +111,7 @@ soak: $(VENV)/.integration ## search for bugs with new seeds; MINUTES=60
 	@scripts/soak.sh $(BIN)/python $(MINUTES) $(FIRST_SEED)
 
 NAME = peers
-bench: $(VENV)/.bench ## compare the speed with other systems; also NAME=downtime or snapshots
+bench: $(VENV)/.bench ## compare the speed with other systems; also NAME=downtime, breadth or snapshots
 	@$(RUN) benchmarks.$(NAME) $(ARGS)
 
 # The release check and its parts

@@ -2,6 +2,7 @@
 
 peers/       the comparison with other systems
 downtime/    the downtime of the writes after a fault, and the duration of a start
+breadth/     the CPU time of each feature through each interface
 snapshots.py the cost of snapshots with a million keys
 systems/     the programs of the other systems
 node.py      a node that counts entries
