@@ -17,12 +17,12 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Generator
 from pathlib import Path
 from typing import Final
 
 from raftify.errors import ConfigError, StorageError, UnsupportedSnapshot
+from raftify.errors.blocks import program_block
 
 #: In a transaction, BUSY means that another statement of this connection is unfinished.
 _OF_THE_STATEMENT: Final = frozenset({
@@ -68,8 +68,8 @@ def is_fault(error: sqlite3.Error) -> bool:
     return not is_of_statement
 
 
-@contextmanager
-def storage_errors(path: Path | None) -> Iterator[None]:
+@program_block
+def storage_errors(path: Path | None) -> Generator[None]:
     """Convert a fault of the machine to StorageError, which stops the node."""
     try:
         yield

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +21,7 @@ from raftify import (
     OutcomeUnknown,
     QueryFailed,
     RejectEntry,
+    SqliteStateMachine,
     blocking,
 )
 from raftify.entries.rejections import decode_details, encode_details
@@ -154,6 +158,155 @@ def test_the_blocking_api_raises_the_subclass(tmp_path: Path) -> None:
             with pytest.raises(Locked) as caught:
                 caller.propose(Buy("seat"))
             assert_locked(caught.value)
+
+
+@dataclass(frozen=True)
+class Frozen(ShopError):
+    left: int
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenWithSlots(ShopError):
+    left: int
+
+
+class Missing(ShopError, FileNotFoundError):
+    pass
+
+
+@dataclass(frozen=True)
+class FrozenTimeout(ShopError, TimeoutError):
+    left: int
+
+
+UNUSUAL: list[Callable[[], RejectEntry]] = [
+    lambda: Frozen(2),
+    lambda: FrozenWithSlots(2),
+    lambda: Missing(errno.ENOENT, "no such item", "tea"),
+    lambda: FrozenTimeout(2),
+]
+
+
+def unusual(number: int) -> RejectEntry:
+    return UNUSUAL[number]()
+
+
+@dataclass
+class Fail(AbstractLogEntry[None]):
+    number: int
+
+
+@dataclass
+class Failing(DataclassStateMachine):
+    entry_type = query_type = Fail
+
+    def apply(self, entry: Fail) -> None:
+        raise unusual(entry.number)
+
+    query = apply
+
+
+@dataclass
+class AsyncFailing(DataclassStateMachine):
+    entry_type = query_type = Fail
+
+    async def apply(self, entry: Fail) -> None:
+        raise unusual(entry.number)
+
+    query = apply
+
+
+class SqliteFailing(SqliteStateMachine):
+    entry_type = query_type = Fail
+
+    def migrate(self) -> None:
+        self.db.execute("CREATE TABLE items (name TEXT)")
+
+    def apply(self, entry: Fail) -> None:
+        raise unusual(entry.number)
+
+    query = apply
+
+
+def fail(_machine: object) -> None:
+    raise Frozen(2)
+
+
+def assert_unusual(error: object, number: int) -> None:
+    expected = unusual(number)
+    assert type(error) is type(expected)
+    assert (str(error), repr(error)) == (str(expected), repr(expected))
+
+
+@pytest.mark.parametrize("machine", [Failing, AsyncFailing, SqliteFailing])
+def test_a_frozen_class_and_an_os_error_arrive(machine: Any) -> None:
+    async def scenario(cluster: SimulatedCluster[Any]) -> None:
+        await cluster.start(3)
+        callers: list[Any] = [*(node.raft for node in cluster.running()), cluster.client()]
+        await cluster.leader()
+        for number, caller in product(range(len(UNUSUAL)), callers):
+            entry = Fail(number)
+            for call, data in [
+                (caller.propose, entry),
+                (caller.session().propose, entry),
+                (caller.propose_many, [entry]),
+            ]:
+                with pytest.raises(RejectEntry) as rejected:
+                    await call(data)
+                assert_unusual(rejected.value, number)
+            for read in (caller.query, caller.wait_for):
+                with pytest.raises(QueryFailed) as failed:
+                    await read(entry)
+                assert_unusual(failed.value.__cause__, number)
+        for node in cluster.running():
+            for read_with in (node.raft.read, node.raft.wait_for):
+                with pytest.raises(Frozen):
+                    await read_with(fail)
+
+    simulate(scenario, machine=machine, seed=1)
+
+
+@pytest.mark.real
+def test_a_frozen_class_leaves_the_blocks_of_the_blocking_api(tmp_path: Path) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    node = blocking.Raft.open(Failing(), address=address, cluster=address, data_dir=tmp_path)
+
+    def propose_in_blocks() -> None:
+        with node as raft, blocking.RaftServiceClient(address) as client:
+            for number, caller in product(range(len(UNUSUAL)), (raft, client)):
+                with pytest.raises(RejectEntry) as rejected:
+                    caller.propose(Fail(number))
+                assert_unusual(rejected.value, number)
+            with pytest.raises(Frozen):
+                raft.read(fail)
+            client.propose(Fail(0))
+
+    with pytest.raises(Frozen):
+        propose_in_blocks()
+
+
+@pytest.mark.parametrize(
+    ("base", "args", "keywords"),
+    [
+        (OSError, ["why"], {}),
+        (OSError, [errno.EEXIST, "exists", "a", None, "b"], {}),
+        (ImportError, ["why"], {"name": "shop"}),
+        (AttributeError, ["why"], {"name": "price"}),
+        (SyntaxError, ["why", ("shop.txt", 1, 2, "text")], {}),
+        (UnicodeDecodeError, ["ascii", b"\xff", 0, 1, "why"], {}),
+    ],
+)
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_class_with_a_built_in_base_arrives(
+    base: type, args: list[Any], keywords: dict[str, str], is_first: bool
+) -> None:
+    error = type("Mixed", (base, ShopError) if is_first else (ShopError, base), {})(
+        *args, **keywords
+    )
+    arrived = decode_details(encode_details(error), "")
+    assert (type(arrived), str(arrived)) == (type(error), str(error))
+    for name in ("errno", "filename", "filename2", "name", "lineno", "reason"):
+        assert getattr(arrived, name, None) == getattr(error, name, None)
 
 
 def received(classes: list[str], **attributes: object) -> RejectEntry:
