@@ -29,6 +29,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache, lru_cache, partial
+from inspect import getattr_static, ismemberdescriptor
 from itertools import chain, islice, repeat
 from typing import Any, Final, Literal, Union, get_origin, get_type_hints
 from uuid import UUID
@@ -134,11 +135,20 @@ _ANY: Final = Shape(is_any=True)
 
 
 @cache
-def schema_of(kind: type) -> Schema:
-    """Return the schema of an entry class. Raises TypeError or NameError for an invalid hint."""
+def _described(kind: type) -> _Builder:
     builder = _Builder(is_stored=True)
     builder.shape_of(types.type_info(kind), kind.__name__)
-    return builder.schema
+    return builder
+
+
+def schema_of(kind: type) -> Schema:
+    """Return the schema of an entry class. Raises TypeError or NameError for an invalid hint."""
+    return _described(kind).schema
+
+
+def record_classes(kind: type) -> list[type]:
+    """Return the class of each record in the schema of `kind`."""
+    return [get_origin(each) or each for each in _described(kind).positions]
 
 
 def has_slow_items(shape: Shape) -> bool:
@@ -147,11 +157,23 @@ def has_slow_items(shape: Shape) -> bool:
     return shape.is_set or any(each.is_any or not _QUICK.issuperset(each.scalars) for each in items)
 
 
-def _is_plain_list(shape: Shape) -> bool:
+def is_scalar(shape: Shape) -> bool:
+    """Return True if this shape accepts no array and no object."""
+    is_array = shape.items is not None or shape.positions is not None
+    return not (is_array or shape.is_any or shape.mapping or shape.records)
+
+
+def is_plain_list(shape: Shape) -> bool:
+    """Return True if an array of this shape has only plain numbers and texts, or lists of them."""
     items = shape.items
-    if items is None or items.items or items.positions or items.mapping or items.records:
+    if items is None or has_slow_items(shape):
         return False
-    return not has_slow_items(shape)
+    return is_scalar(items) or _has_only_plain_lists(items)
+
+
+def _has_only_plain_lists(shape: Shape) -> bool:
+    is_only_list = not (shape.records or shape.mapping or {*shape.scalars} - {"null"})
+    return is_only_list and is_plain_list(shape)
 
 
 def shapes_in(schema: Schema, shapes: Iterable[Shape]) -> list[Shape]:
@@ -183,6 +205,25 @@ def quick_comparison(hint: object, name: str) -> Callable[[Any, Any], bool]:
     return operator.eq
 
 
+def has_hooks(kind: type) -> bool:
+    """Return True if the classes of an entry can change or add a value while msgspec decodes it."""
+    return _described(kind).has_hooks
+
+
+def can_merge_values(schema: Schema) -> bool:
+    """Return True if a set or a dict could take two values with different meanings for one.
+
+    For example, 09:00+01:00 and 08:00+00:00 are one key.
+    """
+    shapes = shapes_in(schema, [_ENTRY])
+    keys = [each.mapping[0] for each in shapes if each.mapping]
+    keys += [each.items for each in shapes if each.is_set and each.items]
+    return any(
+        each.is_any or each.records or not _QUICK.issuperset({*each.scalars} - {"uuid"})
+        for each in shapes_in(schema, keys)
+    )
+
+
 class _Builder:
     """Converts msgspec's description of a class to a schema. A `path` names a field in errors.
 
@@ -197,6 +238,8 @@ class _Builder:
         self.positions: dict[type, int] = {}
         #: A value can contain a dict, whose order `==` ignores.
         self.has_dicts = False
+        #: See the function with this name.
+        self.has_hooks = False
 
     def shape_of(self, kind: types.Type, path: str) -> Shape:
         shape = Shape()
@@ -213,6 +256,9 @@ class _Builder:
                     self._add(shape, alternative, path)
             case types.EnumType():
                 shape.choices += _texts_of(kind.cls) if self._is_stored else ()
+                self.has_hooks |= (
+                    getattr_static(kind.cls, "_missing_") is not vars(Enum)["_missing_"]
+                )
             case types.LiteralType():
                 shape.choices += kind.values
             case types.CollectionType():
@@ -224,6 +270,7 @@ class _Builder:
                 shape.mapping = self._key_of(kind, path), self.shape_of(kind.value_type, path)
             case types.NamedTupleType():
                 shape.positions = [self.shape_of(each.type, path) for each in kind.fields]
+                self.has_hooks |= not all(each.required for each in kind.fields)
             case types.StructType(array_like=True) if self._is_stored:
                 raise TypeError(f"{kind.cls.__name__} has `array_like`, which ignores extra values")
             case types.StructType(forbid_unknown_fields=True) if self._is_stored:
@@ -254,6 +301,7 @@ class _Builder:
             record = Record()
             self.positions[kind.cls] = len(self.schema)
             self.schema.append(record)
+            self.has_hooks |= _has_own_hooks(kind.cls, [each.name for each in kind.fields])
             for each in kind.fields:
                 inner = f"{path}.{each.name}"
                 shape = self.shape_of(each.type, inner)
@@ -263,6 +311,15 @@ class _Builder:
                 record.tag = kind.tag_field, kind.tag
                 record.fields[kind.tag_field] = Field(_ANY)
         return self.positions[kind.cls]
+
+
+def _has_own_hooks(hint: Any, names: list[str]) -> bool:
+    """Return True for a class with `__post_init__`, or with a descriptor for one of its fields."""
+    kind = get_origin(hint) or hint
+    if hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_post_init__"):
+        return True
+    members = (getattr_static(kind, name, None) for name in names)
+    return any(hasattr(each, "__set__") and not ismemberdescriptor(each) for each in members)
 
 
 def _check_custom_type(kind: types.Type, path: str) -> None:
@@ -328,6 +385,7 @@ class SchemaCheck:
         checks_scalars: False if msgspec decodes the entry with this very class.
         max_values: the limit for all fields, with the added ones, and all slow items of arrays.
         reads_long_lists: False if the caller compares no meanings, and checks no scalars.
+        ignores_plain_lists: all lists of plain values have the same meaning, also short ones.
     """
 
     def __init__(
@@ -338,12 +396,14 @@ class SchemaCheck:
         checks_scalars: bool = False,
         max_values: float = math.inf,
         reads_long_lists: bool = True,
+        ignores_plain_lists: bool = False,
     ) -> None:
         self._schema = schema
         self._ignorable = {*ignorable}
         self._checks_scalars = checks_scalars
         self._max_values = max_values
         self._reads_long_lists = reads_long_lists
+        self._ignores_plain_lists = ignores_plain_lists
         self._count = 0
         #: Shorter data needs no code for long lists.
         self._is_long = False
@@ -358,14 +418,17 @@ class SchemaCheck:
     def run(self, name: str, data: bytes | msgspec.Raw) -> Hashable:
         """Return the meaning of the fields `data`. Raise ValueError unless `name` reads all."""
         self._is_long = len(data) >= _LONG_BYTES
-        self.values = self._parse(_ENTRY, data) if self._is_long else decode_exactly(data)
+        self.values = self.parse(data)
         return self._read(_ENTRY, [self.values], name)[0]
 
-    def _parse(self, shape: Shape, data: bytes | msgspec.Raw) -> Any:
+    def parse(self, data: bytes | msgspec.Raw) -> Any:
         """Like `decode_exactly`, but a long list of plain values stays JSON, like a fraction."""
+        return self._parse(_ENTRY, data)
+
+    def _parse(self, shape: Shape, data: bytes | msgspec.Raw) -> Any:
         if len(data) < _LONG_BYTES or shape.is_any or memoryview(data)[0] not in b"[{":
             return decode_exactly(data)
-        if _is_plain_list(shape) and memoryview(data)[0] in b"[":
+        if is_plain_list(shape) and memoryview(data)[0] in b"[":
             return data
         parts = _decode_level(data)
         if isinstance(parts, list):
@@ -394,8 +457,10 @@ class SchemaCheck:
         """Return the meaning of each of `values`."""
         if shape.is_any:
             return [*map(_encode_sorted, _decode(_encode(values)))]
+        if self._ignores_plain_lists and _has_only_plain_lists(shape):
+            return [None] * len(values)
         kinds = {*map(type, values)}
-        if self._is_long and msgspec.Raw in kinds and _is_plain_list(shape):
+        if self._is_long and msgspec.Raw in kinds and is_plain_list(shape):
             keys = (type(each) is msgspec.Raw and memoryview(each)[0] in b"[" for each in values)
             if any(is_long := [*keys]):
                 return _in_groups(values, is_long, partial(self._read_plain_lists, shape, path))
@@ -425,10 +490,8 @@ class SchemaCheck:
             return self._read(shape, lists, path)
         if not self._reads_long_lists:
             return [...] * len(lists)  # it is equal to no default
-        assert shape.items is not None
-        read = _scalar_reader(_encode([shape.items.scalars, shape.items.choices]), as_keys=False)
         try:
-            return [tuple(read(each)) for each in lists]
+            return [*map(_plain_list_reader(_encode(shape)), lists)]
         except msgspec.ValidationError as error:
             raise ValueError(f"the type of `{path}` does not allow an item: {error}") from None
 
@@ -601,7 +664,21 @@ def _read_scalars(
 def _scalar_reader(described: bytes, *, as_keys: bool) -> Callable[[bytes], Any]:
     """Return the decoder for a list, or for a dict's keys. `described` has scalars and choices."""
     names, choices = _decode(described)
-    kinds: list[Any] = [_SCALAR_TYPES[name] for name in names]
-    kinds += [Literal[choice] for choice in choices]
-    kind: Any = Union[*kinds] if kinds else tuple[()]  # no scalar is a tuple
-    return msgspec.json.Decoder(dict[kind, None] if as_keys else list[kind]).decode
+    kind = _hint_of(Shape(scalars=names, choices=choices))
+    return msgspec.json.Decoder(dict[kind, None] if as_keys else list[kind]).decode  # type: ignore[valid-type]
+
+
+@lru_cache(256)
+def _plain_list_reader(described: bytes) -> Callable[[bytes], Hashable]:
+    """Return the decoder for the meaning of a plain list. `described` is the JSON of its shape."""
+    shape = msgspec.json.decode(described, type=Shape)
+    return msgspec.json.Decoder(_hint_of(Shape(items=shape.items))).decode
+
+
+def _hint_of(shape: Shape) -> Any:
+    """Return the type of the scalars and the arrays of `shape`."""
+    kinds: list[Any] = [_SCALAR_TYPES[name] for name in shape.scalars]
+    kinds += [Literal[choice] for choice in shape.choices]
+    if shape.items is not None:
+        kinds.append(tuple[_hint_of(shape.items), ...])  # type: ignore[misc]
+    return Union[*kinds] if kinds else tuple[()]  # no scalar is a tuple

@@ -27,7 +27,7 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from raftify.entries.schema import TIME_TYPES, Schema, Shape, decode_exactly, shapes_in
+from raftify.entries.schema import TIME_TYPES, Schema, SchemaCheck, Shape, is_plain_list, shapes_in
 from raftify.entries.values import PLAIN, inner_values
 from raftify.errors.arguments import short_repr
 
@@ -46,7 +46,7 @@ class ZoneError(ValueError):
 
 def may_have_zone(data: bytes) -> bool:
     """Return True if a text in the JSON `data` ends like a time with a zone."""
-    return b']"' in data and _ZONE_SUFFIX.search(data) is not None
+    return data.find(b']"') >= 0 and _ZONE_SUFFIX.search(data) is not None
 
 
 def has_zone(entry: object, names: Iterable[str]) -> bool:
@@ -119,7 +119,7 @@ class ZoneDecoder:
     def decode(self, data: bytes | msgspec.Raw) -> Any:
         """Return the entry. Raise ZoneError, or msgspec.ValidationError for a wrong type."""
         value = _decode(data)
-        exact = decode_exactly(data) if self._has_decimals else value  # this is much slower
+        exact = SchemaCheck(self._schema).parse(data) if self._has_decimals else value
         plain = self._restore(Shape(records=[0]), value, exact)
         return msgspec.convert(plain, self._kind, str_keys=True)
 
@@ -128,7 +128,7 @@ class ZoneDecoder:
         if type(value) is float and "decimal" in shape.scalars and "float" not in shape.scalars:
             return Decimal(bytes(exact).decode())
         if type(value) is list:
-            shapes = shape.item_shapes(len(value))
+            shapes = [] if is_plain_list(shape) else shape.item_shapes(len(value))
             return [*map(self._restore, shapes, value, exact)] if shapes else value
         if type(value) is not dict:
             return _time_in(shape, value)

@@ -37,13 +37,14 @@ Model = create_model("Row", **{k: (type(v), ...) for k, v in SEVEN.items()}, g=(
     ("hint", "value"),
     [
         (list[list[float]], VECTORS[:14]),
+        (list[list[float] | None], [[0.5] * 9, None, []] * 5_000),
         (list[Point], [Point(), *(Point(vector, {"a"}) for vector in VECTORS)]),
         (dict[str, list[int] | None], {"a": [*range(100_000)], "b": [1], "c": None}),
         (tuple[str, ...], ('a, "b": [c]',) * 50_000),
         (list[Row], [Row(**SEVEN)] * 3_000),  # type: ignore[valid-type]
         (list[Model], [Model(**SEVEN)] * 3_000),  # type: ignore[valid-type]
     ],
-    ids=["vectors", "points", "numbers", "texts", "rows", "models"],
+    ids=["vectors", "short vectors", "points", "numbers", "texts", "rows", "models"],
 )
 def test_usual_large_entries_fit_in_each_spelling_and_in_a_rollout(hint: Any, value: Any) -> None:
     old, new = release(hint), release(hint, ("ttl", int, 0))
@@ -99,6 +100,20 @@ def test_no_member_changes_an_item_of_a_long_list() -> None:
     assert Put.decode(b'{"Put":{"value":[%b2]}}' % (b"1, " * 400)).value == [1] * 400 + [2]
     with pytest.raises(ValueError, match=r"would change `Put\.value`"):
         Put.decode(b'{"Put":{"value":[%b0]}}' % (b"1," * 5_000))
+
+
+def test_no_member_changes_an_item_of_a_long_list_of_lists() -> None:
+    @dataclass
+    class Put(AbstractLogEntry):
+        value: list[list[float]]
+
+        def __post_init__(self) -> None:
+            self.value[-1].sort()
+
+    # Only the first spelling is long.
+    assert Put.decode(b'{"Put":{"value":[%b[1,2]]}}' % (b"[1],      " * 120)).value[-1] == [1, 2]
+    with pytest.raises(ValueError, match=r"would change `Put\.value`"):
+        Put.decode(b'{"Put":{"value":[%b[2,1]]}}' % (b"[1]," * 5_000))
 
 
 def test_a_long_list_is_not_taken_for_the_default() -> None:
