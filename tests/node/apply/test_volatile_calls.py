@@ -211,3 +211,16 @@ def test_the_first_entries_of_each_class_are_watched_and_later_ones_ever_more_ra
         except CheckFailed:
             outcomes.append("refused")
     assert set(outcomes[300:]) == {"refused"}
+
+
+def test_a_frozen_rejection_leaves_a_local_block():
+    @dataclass(frozen=True)
+    class Closed(RejectEntry):
+        hour: int
+
+    def reject(_):
+        with raftify.not_replicated():
+            raise Closed(7)
+
+    with pytest.raises(Closed):
+        CallChecks(Plain()).apply(reject)
