@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.downtime import namespaces
 from benchmarks.driver import RATE
 from benchmarks.peers import report
 from benchmarks.peers.report import Report
@@ -56,9 +57,9 @@ async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
 @pytest.mark.timeout(120)
 @needs_proc
 async def test_the_downtimes_are_measured_without_missing_peers(tmp_path: Path) -> None:
-    # The compiler of the peers is not on this path.
+    # The compiler of the peers and the programs for namespaces are not on this path.
     async with program(
-        "-m", "benchmarks.downtime", "--only", "kill", "restart", "--samples", "1",
+        "-m", "benchmarks.downtime", "--only", "kill", "lose", "restart", "--samples", "1",
         "--results", str(tmp_path / "results"), "--build-dir", str(tmp_path / "build"),
         PATH=str(tmp_path),
     ) as bench:  # fmt: skip
@@ -71,4 +72,24 @@ async def test_the_downtimes_are_measured_without_missing_peers(tmp_path: Path) 
     assert rows == [("kill", "client"), ("kill", "node"), ("restart", "node")]
     assert all(sample["new_terms"] > 0 for sample in samples)
     assert any("etcd" in objection for objection in results["objections"])
+    assert any("lose" in objection for objection in results["objections"])
+    assert processes_of(tmp_path) == []
+
+
+@pytest.mark.real
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+@needs_proc
+async def test_a_machine_is_lost_in_network_namespaces(tmp_path: Path) -> None:
+    if reason := await namespaces.why_unavailable():
+        pytest.skip(reason)
+    async with program(
+        "-m", "benchmarks.downtime", "--only", "lose", "--systems", "raftify", "--samples", "1",
+        "--results", str(tmp_path / "results"),
+    ) as bench:  # fmt: skip
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    samples = json.loads(saved_run(tmp_path).read_text(encoding="utf-8"))["samples"]
+    assert [sample["writer"] for sample in samples] == ["client", "node"]
+    assert all(sample["new_terms"] > 0 for sample in samples)
     assert processes_of(tmp_path) == []
