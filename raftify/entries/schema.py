@@ -213,10 +213,13 @@ def has_hooks(kind: type) -> bool:
 def can_merge_values(schema: Schema) -> bool:
     """Return True if a set or a dict could take two values with different meanings for one.
 
-    For example, 09:00+01:00 and 08:00+00:00 are one key.
+    For example, 09:00+01:00 and 08:00+00:00 are one key. So are "0" and "-0" for an `int`, which a
+    `SchemaCheck` compares as texts.
     """
     shapes = shapes_in(schema, [_ENTRY])
     keys = [each.mapping[0] for each in shapes if each.mapping]
+    if any("int" in each.scalars for each in keys):
+        return True
     keys += [each.items for each in shapes if each.is_set and each.items]
     return any(
         each.is_any or each.records or not _QUICK.issuperset({*each.scalars} - {"uuid"})
@@ -256,9 +259,7 @@ class _Builder:
                     self._add(shape, alternative, path)
             case types.EnumType():
                 shape.choices += _texts_of(kind.cls) if self._is_stored else ()
-                self.has_hooks |= (
-                    getattr_static(kind.cls, "_missing_") is not vars(Enum)["_missing_"]
-                )
+                self.has_hooks |= _takes_other_values(kind.cls)
             case types.LiteralType():
                 shape.choices += kind.values
             case types.CollectionType():
@@ -320,6 +321,12 @@ def _has_own_hooks(hint: Any, names: list[str]) -> bool:
         return True
     members = (getattr_static(kind, name, None) for name in names)
     return any(hasattr(each, "__set__") and not ismemberdescriptor(each) for each in members)
+
+
+def _takes_other_values(enum: type[Enum]) -> bool:
+    """Return True for an enum with its own `_missing_`, or with several values for one member."""
+    has_aliases = len(enum._value2member_map_) > len(enum)
+    return has_aliases or getattr_static(enum, "_missing_") is not vars(Enum)["_missing_"]
 
 
 def _check_custom_type(kind: types.Type, path: str) -> None:

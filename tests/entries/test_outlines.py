@@ -8,6 +8,7 @@ from enum import StrEnum
 from typing import Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pytest
 
 from raftify import AbstractLogEntry
@@ -204,3 +205,34 @@ def test_an_entry_of_scalars_needs_no_count(monkeypatch: pytest.MonkeyPatch) -> 
         admit(proposal([[]] * 31_000))
     monkeypatch.delattr(encoding, "_check_size")
     assert admit(entry.encode())[1] == entry
+
+
+class Size(StrEnum):
+    LARGE = "large"
+
+
+Size._value2member_map_["xl"] = Size.LARGE  # like `_add_value_alias_` of Python 3.13
+
+
+@pytest.mark.parametrize(("hint", "foreign"), [(dict[int, int], {"-0": 1}), (Size, "xl")])
+def test_the_leader_refuses_a_spelling_that_the_slow_check_refuses(
+    hint: Any, foreign: object
+) -> None:
+    # A follower needs the slow check for an entry with a zone, and would pause.
+    kind = release(hint, ("at", datetime))
+    data = proposal(foreign, at="2027-01-05T00:00:00+01:00[Europe/Berlin]")
+    for check in EntryAdmission(kind).admit, kind.decode:
+        with pytest.raises(ValueError, match=r"`Put\.value"):
+            check(data)
+
+
+def test_a_struct_that_omits_its_defaults_is_stored_with_them() -> None:
+    def release_with(ttl: int) -> Any:
+        fields: list[Any] = [("price", float), ("ttl", int, ttl)]
+        return release(msgspec.defstruct("Item", fields, omit_defaults=True))
+
+    old, new = release_with(ttl=0), release_with(ttl=60)
+    for given in proposal({"price": 5}), proposal({"price": 5.0, "ttl": 0}):
+        stored, entry = EntryAdmission(old).admit(given)
+        assert stored == entry.encode()
+        assert new.decode(stored).value.ttl == 0
