@@ -309,6 +309,36 @@ def test_a_class_with_a_built_in_base_arrives(
         assert getattr(arrived, name, None) == getattr(error, name, None)
 
 
+class NoSuchField(ShopError, AttributeError):
+    pass
+
+
+def test_an_attribute_error_arrives_without_its_object() -> None:
+    class Item:
+        def __getattr__(self, name: str) -> object:
+            raise NoSuchField(f"no {name}")
+
+    with pytest.raises(NoSuchField) as raised:
+        _ = Item().price  # Python adds the object to the error
+    arrived = decode_details(encode_details(raised.value), "")
+    assert isinstance(arrived, NoSuchField)
+    assert (str(arrived), arrived.name) == ("no price", "price")
+
+
+class Taken(ShopError):
+    __slots__ = ("owner", "unused")
+
+    def __init__(self, owner: str | None) -> None:
+        self.owner = owner
+
+
+def test_a_slot_with_none_arrives() -> None:
+    arrived = decode_details(encode_details(Taken(None)), "")
+    assert isinstance(arrived, Taken)
+    assert arrived.owner is None
+    assert not hasattr(arrived, "unused")
+
+
 def received(classes: list[str], **attributes: object) -> RejectEntry:
     details = {"classes": classes, "args": ["why"], "attributes": attributes}
     return decode_details(json.dumps(details).encode(), "why")
