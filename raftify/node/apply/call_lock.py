@@ -42,6 +42,10 @@ class CallLock:
     def locked(self) -> bool:
         return self._is_locked
 
+    def is_free(self) -> bool:
+        """Return True if `acquire` would not wait."""
+        return not (self._is_locked or self._waiting)
+
     async def acquire(self) -> None:
         """Wait for the lock, and take it. A cancelled caller does not hold it."""
         if self._is_locked or self._waiting:
