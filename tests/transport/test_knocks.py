@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import sys
 
@@ -24,6 +25,11 @@ async def test_the_kernel_answers_for_a_frozen_process(one: Running, silent_addr
 
 
 async def test_a_refusal_is_an_answer(one: Running) -> None:
+    assert await knock(one, f"localhost:{free_port()}")
+
+
+async def test_a_knock_does_not_need_the_executor_of_the_program(one: Running) -> None:
+    await asyncio.get_running_loop().shutdown_default_executor()
     assert await knock(one, f"localhost:{free_port()}")
 
 

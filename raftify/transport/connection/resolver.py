@@ -12,9 +12,21 @@ executor of the program, and does not delay the exit of the process.
 from __future__ import annotations
 
 import socket
+from typing import Any
 
 from raftify.concurrency.threads import ThreadWorker
 from raftify.peers import Address
+
+
+async def look_up(host: str) -> list[tuple[Any, ...]]:
+    """Return the result of `socket.getaddrinfo` for TCP. Raises like `resolve_target`."""
+    thread = ThreadWorker("raftify-resolver", computes=False)
+    try:
+        return await thread.run(socket.getaddrinfo, host, None, type=socket.SOCK_STREAM)
+    except RuntimeError as error:  # Python 3.12 starts no thread after the end of the main one
+        raise OSError(0, str(error)) from error
+    finally:
+        thread.end_thread()
 
 
 async def resolve_target(address: Address) -> str:
@@ -23,11 +35,7 @@ async def resolve_target(address: Address) -> str:
     Raises:
         OSError, ValueError: the system does not know the name, or cannot ask for it.
     """
-    thread = ThreadWorker("raftify-resolver", computes=False)
-    try:
-        found = await thread.run(socket.getaddrinfo, address.host, None, type=socket.SOCK_STREAM)
-    finally:
-        thread.end_thread()
+    found = await look_up(address.host)
     # A target has one family. gRPC uses IPv4 for a mapped address, also on a machine without IPv6.
     ips = (f"::ffff:{at[0]}" if family == socket.AF_INET else at[0] for family, *_, at in found)
     return "ipv6:" + ",".join(f"[{ip}]:{address.port}" for ip in ips)
