@@ -354,3 +354,13 @@ def test_a_custom_transport_keeps_the_election_timeout() -> None:
         assert await downtime(cluster, follower.raft.propose) > ORDINARY
 
     simulate(scenario, machine=Tally, seed=0, custom_transport=True)
+
+
+@pytest.mark.parametrize("idle_seconds", [1.05, 1.15, 1.25, 1.35])
+@simulated(tick_interval=0.4)
+async def test_rare_heartbeats_are_no_silence_for_a_forwarded_call(cluster, idle_seconds):
+    leader = await cluster.leader()
+    caller, target = [node for node in cluster.running() if node is not leader]
+    await asyncio.sleep(idle_seconds)
+    await caller.raft.admin.transfer_leader(target.runtime.state.node_id)
+    assert target.raft.is_leader()
