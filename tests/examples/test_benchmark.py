@@ -47,6 +47,7 @@ async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
         report.WRITE: 9,
         report.FOLLOWER_WRITE: 3,
         report.BUSY_WRITE: 3,
+        report.WEB_WRITE: 2,
         report.READ: 3,
         report.CLIENT_WRITE: 3,
     }
