@@ -1,0 +1,137 @@
+"""Admission: the leader's check that the members can decode a typed proposal.
+
+The check reads each value of an entry, and can run its `__post_init__`. For several megabytes, that
+takes tenths of a second, in which the event loop could send no heartbeat. So a large proposal is
+checked on the thread of the state machine.
+
+Example: the queue has the proposals A, B and C, and B has 5 MB. The first iteration of ReadyLoop
+checks and appends A, and starts the check of B. The end of that check wakes the loop, which appends
+B and C.
+
+Invariants:
+
+- The proposals behind a large one wait for its check, so the order of the queue is kept.
+- A result counts only for the release of the cluster that it was computed for.
+- The error of a refused proposal is not RejectEntry, which a caller takes as the result of all its
+  attempts. The leader of another release can still append the entry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, NamedTuple, TypeAlias
+
+from raftify.entries.typed import EntryClasses
+from raftify.errors import ProposalTooLarge, RaftifyError, UnsupportedCommand
+from raftify.errors.text import short_line
+from raftify.node.apply.releases import Releases
+from raftify.node.shared.call_records import FAILURES
+from raftify.node.shared.context import NodeContext
+from raftify.node.shared.loop_queue import Proposal
+
+#: Seconds after which the checks leave the other proposals to the next iteration of ReadyLoop.
+_ITERATION_SECONDS: Final = 0.02
+#: A larger proposal is checked on the thread.
+_LARGE_BYTES: Final = 512 << 10
+
+#: A proposal with all its fields and its decoded entry, or the exception of its check.
+_Outcome: TypeAlias = tuple[bytes, object] | BaseException
+
+
+class _LargeCheck(NamedTuple):
+    data: bytes
+    schemas: bytes
+    outcome: asyncio.Future[_Outcome]
+
+
+class Admission:
+    """Checks the queued proposals, and adds their missing fields.
+
+    Args:
+        refuse: fails a proposal.
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        releases: Releases,
+        refuse: Callable[[Proposal, RaftifyError], None],
+    ) -> None:
+        self._state = context.state
+        self._queue = context.queue
+        self._thread = context.executors.machine
+        self._max_proposal_bytes = context.config.max_proposal_bytes
+        self._releases = releases
+        self._refuse = refuse
+        self._large: _LargeCheck | None = None
+
+    @property
+    def is_waiting(self) -> bool:
+        """True while the thread checks a proposal. The end of that check wakes ReadyLoop."""
+        return self._large is not None and not self._large.outcome.done()
+
+    def admit_first(self, count: int) -> int:
+        """Check up to `count` proposals at the head of the queue. Return their number."""
+        classes = self._state.entry_classes
+        if classes is None:
+            return count
+        queued = self._queue.proposals
+        schemas = self._state.cluster_release.schemas
+        clock = asyncio.get_running_loop().time
+        end = clock() + _ITERATION_SECONDS
+        is_own_release = schemas in (b"", classes.schemas)
+        for position, proposal in enumerate(queued[:count]):
+            data, future, deadline, tag, copied = proposal
+            if copied is not None and is_own_release:
+                continue  # its `encode` has made the same check
+            if clock() > end and position:
+                return position
+            if len(data) <= _LARGE_BYTES:
+                outcome = _check(classes, data, schemas)
+            elif (result := self._check_on_thread(classes, data, schemas)) is None:
+                return position
+            else:
+                outcome = result
+            if isinstance(outcome, BaseException):
+                self._refuse(proposal, self._refusal(outcome))
+                continue
+            complete, decoded = outcome
+            if len(complete) > self._max_proposal_bytes:
+                problem = "with its missing fields, the entry exceeds Config.max_proposal_bytes"
+                self._refuse(proposal, ProposalTooLarge(problem))
+            queued[position] = complete, future, deadline, tag, decoded
+        return count
+
+    def on_tick(self) -> None:
+        """Free the result of a proposal that has left the queue, for example at its deadline."""
+        if not (self._queue.proposals or self.is_waiting):
+            self._large = None
+
+    def _check_on_thread(
+        self, classes: EntryClasses, data: bytes, schemas: bytes
+    ) -> _Outcome | None:
+        """Return the outcome for `data` if it is known. Otherwise see to its check."""
+        if self.is_waiting:
+            return None
+        large, self._large = self._large, None
+        if large is not None and large.data is data and large.schemas == schemas:
+            return large.outcome.result()
+        outcome = self._thread.run(_check, classes, data, schemas)
+        outcome.add_done_callback(lambda _: self._queue.wake())
+        self._large = _LargeCheck(data, schemas, outcome)
+        return None
+
+    def _refusal(self, error: BaseException) -> UnsupportedCommand:
+        cause = error if type(error) is ValueError else repr(error)
+        text = short_line(f"the entry is refused: {cause}")
+        if rollout := self._releases.describe_rollout():
+            text += f". If it is new, complete the rollout: {rollout}"
+        return UnsupportedCommand(text)
+
+
+def _check(classes: EntryClasses, data: bytes, schemas: bytes) -> _Outcome:
+    try:
+        return classes.admit(data, schemas)
+    except FAILURES as error:
+        return error
