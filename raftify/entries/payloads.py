@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from raftify.entries.base import AbstractLogEntry
 from raftify.entries.outcomes import for_caller
 from raftify.entries.typed import decode_result, result_codec
 from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError, RejectEntry
-from raftify.state_machine import AbstractLogEntry
 from raftify.wire.raft_service_pb2 import ProposeArgs
 
 

@@ -27,7 +27,7 @@ from datetime import datetime
 from functools import cache, lru_cache, partial
 from typing import Any, Final, NamedTuple, NoReturn
 
-from raftify.entry_time import CURRENT_SOURCE
+from raftify.entries.time_source import CURRENT_SOURCE
 from raftify.errors import ConfigError, StorageError
 from raftify.machines.sqlite_calls import Call, calls_of_writes
 from raftify.machines.sqlite_connection import Connection

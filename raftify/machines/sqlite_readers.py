@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftify.entry_time import CURRENT_SOURCE, NO_SOURCE
+from raftify.entries.time_source import CURRENT_SOURCE, NO_SOURCE
 from raftify.errors import Overloaded
 from raftify.machines.sqlite_connection import Connection
 

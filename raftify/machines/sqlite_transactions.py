@@ -28,7 +28,7 @@ import sqlite3
 from collections import Counter
 from typing import Final
 
-from raftify.entry_time import CURRENT_SOURCE
+from raftify.entries.time_source import CURRENT_SOURCE
 from raftify.errors import ConfigError, StorageError
 from raftify.machines.sqlite_connection import Connection
 from raftify.machines.sqlite_errors import is_fault

@@ -14,10 +14,10 @@ from inspect import isawaitable, iscoroutinefunction
 from operator import call
 from typing import Any, Final
 
-from raftify.entries.typed import query_in_bytes
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.context import NodeContext
 from raftify.node.waits import Waits
+from raftify.state_machine import query_in_bytes
 from raftify.transport.interface import KnownResponse, response_hash
 
 #: The seconds for which the conditions of a client stay after its call. Its next call usually has

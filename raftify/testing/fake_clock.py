@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from raftify.entry_time import EPOCH, TimeSource
+from raftify.entries.time_source import EPOCH, TimeSource
 from raftify.errors import ConfigError
 
 _MICROSECOND = timedelta(microseconds=1)

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftify import ConfigError, RejectEntry
-from raftify.entry_time import TimeSource
+from raftify.entries.time_source import TimeSource
 from raftify.errors import StorageError
 from raftify.machines import sqlite_connection
 from raftify.machines.sqlite_errors import of_unknown_cause

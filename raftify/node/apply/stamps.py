@@ -15,7 +15,7 @@ from bisect import bisect_right
 from operator import itemgetter
 from typing import Final
 
-from raftify.entry_time import TimeSource
+from raftify.entries.time_source import TimeSource
 from raftify.errors import ConfigError
 from raftify.state_machine import AbstractStateMachine
 from raftify.wire.tags import Stamp

@@ -33,7 +33,7 @@ from typing import Final
 
 from raftify.core.raw_node import RawNode
 from raftify.core.types import Entry, Message, MessageType
-from raftify.entry_time import EPOCH, TimeSource
+from raftify.entries.time_source import EPOCH, TimeSource
 from raftify.errors import OutcomeUnknown, ProposalDropped, Rejected
 from raftify.node.shared.context import NodeContext
 from raftify.wire.probe import decode_clock, encode_clock

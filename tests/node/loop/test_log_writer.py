@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 
 from raftify.core.types import Entry, HardState, Snapshot, SnapshotMetadata
 from raftify.errors import StorageFull
-from raftify.latency import Latencies
 from raftify.node.loop.log_writer import LogWriter, merge
 from raftify.storage.interface import WriteBatch
+from raftify.transport.latency import Latencies
 
 
 def entries(first: int, last: int, term: int = 1) -> list[Entry]:
