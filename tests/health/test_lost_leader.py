@@ -26,21 +26,21 @@ FAST = 0.45
 ORDINARY = 0.8
 FAR_AND_LOSSY = LinkConditions(delay=0.05, jitter=0.003, retransmit=0.02)
 
-#: The names of the knocking node and of its target.
-Knocks = list[tuple[str, str]]
+#: The names of the node that tries to connect, and of its target.
+Attempts = list[tuple[str, str]]
 
 
 @pytest.fixture
-def knocks(monkeypatch: pytest.MonkeyPatch) -> Knocks:
+def attempts(monkeypatch: pytest.MonkeyPatch) -> Attempts:
     """Record each attempt to connect."""
-    found: Knocks = []
-    knock_once = SimulatedTransport._knock_once
+    found: Attempts = []
+    try_once = SimulatedTransport._try_once
 
     async def record(transport: SimulatedTransport, address: str) -> None:
         found.append((transport._host.name, address.partition(":")[0]))
-        await knock_once(transport, address)
+        await try_once(transport, address)
 
-    monkeypatch.setattr(SimulatedTransport, "_knock_once", record)
+    monkeypatch.setattr(SimulatedTransport, "_try_once", record)
     return found
 
 
@@ -186,7 +186,7 @@ async def test_a_longer_pause_of_the_leaders_machine_causes_an_election(
     assert await causes_election(cluster, 0.4, [0], [0])
 
 
-def test_without_the_knocks_at_a_quorum_a_failed_switch_deposes_the_leader(
+def test_without_the_attempts_at_a_quorum_a_failed_switch_deposes_the_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def count_elections() -> int:
@@ -211,21 +211,21 @@ def test_without_the_knocks_at_a_quorum_a_failed_switch_deposes_the_leader(
 
 
 @simulated()
-async def test_a_frozen_leader_gets_one_knock_from_each_voter_and_the_whole_timeout(
-    cluster: SimulatedCluster, knocks: Knocks
+async def test_a_frozen_leader_gets_one_attempt_from_each_voter_and_the_whole_timeout(
+    cluster: SimulatedCluster, attempts: Attempts
 ) -> None:
     leader, *followers = await measured_nodes(cluster)
-    assert knocks == []
+    assert attempts == []
     leader.freeze()
     assert await downtime(cluster, followers[0].raft.propose) > ORDINARY
-    callers = [source for source, target in knocks if target == leader.name]
+    callers = [source for source, target in attempts if target == leader.name]
     assert sorted(callers) == [node.name for node in followers]
 
 
 @pytest.mark.parametrize("has_both_majorities", [True, False])
 @simulated(0)
 async def test_a_joint_configuration_needs_answers_of_both_majorities(
-    cluster: SimulatedCluster, knocks: Knocks, has_both_majorities: bool
+    cluster: SimulatedCluster, attempts: Attempts, has_both_majorities: bool
 ) -> None:
     """The old voters are 1, 2 and 3, and the new ones 1, 3 and 4. Node 5 is a learner."""
     leader, *_ = await cluster.start(3, learners=2, first_leader=1)
@@ -242,30 +242,30 @@ async def test_a_joint_configuration_needs_answers_of_both_majorities(
     else:
         lose(cluster, cluster.nodes[2])
         await asyncio.sleep(ORDINARY)
-        assert leader.name not in [target for _, target in knocks]
+        assert leader.name not in [target for _, target in attempts]
         cluster.heal()
-    assert knocks
-    assert not any(cluster.nodes[5].name in knock for knock in knocks)
+    assert attempts
+    assert not any(cluster.nodes[5].name in attempt for attempt in attempts)
 
 
 @simulated()
-async def test_a_node_stops_during_a_check(cluster: SimulatedCluster, knocks: Knocks) -> None:
+async def test_a_node_stops_during_a_check(cluster: SimulatedCluster, attempts: Attempts) -> None:
     """The simulation fails if the node leaves a task running."""
     leader, follower, _ = await measured_nodes(cluster)
     lose(cluster, leader)
-    await cluster.until(lambda: (follower.name, leader.name) in knocks)
+    await cluster.until(lambda: (follower.name, leader.name) in attempts)
     await follower.stop()
     cluster.heal()
 
 
 @simulated()
-async def test_a_stall_between_two_knocks_does_not_use_up_the_time_of_the_leader(
-    cluster: SimulatedCluster, knocks: Knocks
+async def test_a_stall_between_two_attempts_does_not_use_up_the_time_of_the_leader(
+    cluster: SimulatedCluster, attempts: Attempts
 ) -> None:
-    """The first knocks are lost. The leader's machine answers the next ones, 0.4 s later."""
+    """The first attempts are lost. The leader's machine answers the next ones, 0.4 s later."""
     leader, *followers = await measured_nodes(cluster)
     lose(cluster, leader)
-    await cluster.until(lambda: all((node.name, leader.name) in knocks for node in followers))
+    await cluster.until(lambda: all((node.name, leader.name) in attempts for node in followers))
     for node in followers:
         node.freeze()
     await asyncio.sleep(0.4)
@@ -277,15 +277,15 @@ async def test_a_stall_between_two_knocks_does_not_use_up_the_time_of_the_leader
 
 
 @simulated()
-async def test_a_message_during_the_knocks_ends_the_suspicion(
-    cluster: SimulatedCluster, knocks: Knocks
+async def test_a_message_during_the_attempts_ends_the_suspicion(
+    cluster: SimulatedCluster, attempts: Attempts
 ) -> None:
-    """The leader gets no knock, but its heartbeats arrive again."""
+    """The leader gets no connection attempt, but its heartbeats arrive again."""
     leader, *followers = await measured_nodes(cluster)
     leader.freeze()
     for node in followers:
         cluster.network.cut(node.name, leader.name)
-    await cluster.until(lambda: all((node.name, leader.name) in knocks for node in followers))
+    await cluster.until(lambda: all((node.name, leader.name) in attempts for node in followers))
     leader.resume()
     await asyncio.sleep(0.3)
     assert await keeps_its_term(cluster, leader)
@@ -339,7 +339,7 @@ async def test_a_lone_suspicion_does_not_delay_the_ordinary_election(
     async def always_answered(_node_id: int, _pauses: Sequence[float]) -> bool:
         return True
 
-    other.runtime.context.transport.knock = always_answered  # type: ignore[assignment]
+    other.runtime.context.transport.try_connection = always_answered  # type: ignore[assignment]
     cluster.network.cut(leader.name, other.name)
     await leader.raft.propose(b"only on one follower")
     lose(cluster, leader)
