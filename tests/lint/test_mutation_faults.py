@@ -14,11 +14,10 @@ PAGE = "docs/explanation/guarantees.md"
 
 
 def promises() -> list[str]:
-    """Return each promise without its links."""
+    """Return each promise without its links. A promise is the bold start of a paragraph."""
     text = (ROOT / PAGE).read_text(encoding="utf-8")
-    text = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", text)
-    tables = re.findall(r"(?m)^\| Promise \|.*\n.*\n((?:\|.*\n)+)", text)
-    return [row[2:].partition(" | ")[0] for rows in tables for row in rows.splitlines()]
+    text = re.sub(r"(?s)\[([^]]*)\]\(.*?\)", r"\1", text)
+    return [" ".join(bold.split()) for bold in re.findall(r"(?s)\n\n\*\*(.*?)\*\*", text)]
 
 
 def test_each_fault_matches_the_source() -> None:
