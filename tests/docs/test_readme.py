@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
 
 from examples.support.children import TOP
+from tests.docs.pages.blocks import blocks_of
+from tests.docs.pages.reader import Reader, with_free_ports
+from tests.support.pages import SNIPPET
 from tests.support.ports import free_address
 from tests.support.programs import output_of
 
 README = (TOP / "README.md").read_text(encoding="utf-8")
-MACHINE, *ADDITIONS = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
+MACHINE, _SEATS, SQLITE, SQLALCHEMY, SERVE = SNIPPET.findall(README)
+CLASSES = MACHINE.partition("async def main")[0]
 
 
 def test_the_state_machine_is_the_example() -> None:
@@ -36,7 +39,35 @@ def test_raft_open_serves_each_store(
 
         asyncio.run(use("{free_address()}"))
     """
-    classes = MACHINE.partition("async def main")[0]
-    additions = "".join(ADDITIONS).replace("HashStore()", machine)
-    assert output_of(tmp_path, classes, additions, use) == ["pear"]
+    additions = SQLITE + SERVE.replace("HashStore()", machine)
+    assert output_of(tmp_path, CLASSES, additions, use) == ["pear"]
     assert (tmp_path / "store").is_dir()
+
+
+@pytest.mark.real
+@pytest.mark.slow
+async def test_the_program_with_a_timer_has_the_shown_output(tmp_path: Path) -> None:
+    (seats,) = [block for block in blocks_of(with_free_ports(README)) if block.output]
+    async with Reader(tmp_path) as reader:
+        await reader.use(TOP / "README.md", seats)
+
+
+@pytest.mark.real
+@pytest.mark.slow
+def test_sqlalchemy_rejects_a_duplicate_model(tmp_path: Path) -> None:
+    use = f"""
+        from raftify import RejectEntry
+
+        async def use(me):
+            users = Users("data/state.sqlite")
+            async with Raft.open(users, address=me, cluster=me, data_dir="data") as raft:
+                for name in ("ann", "ann", "bob"):
+                    try:
+                        await raft.propose(AddUser(name=name), timeout=60)
+                        print("added")
+                    except RejectEntry:
+                        print("rejected")
+
+        asyncio.run(use("{free_address()}"))
+    """
+    assert output_of(tmp_path, CLASSES, SQLALCHEMY, use) == ["added", "rejected", "added"]
