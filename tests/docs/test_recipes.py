@@ -47,7 +47,7 @@ class TestLocks(StateMachineSuite):
 
     def entries(self):
         owners = [lock.Acquire("printer", owner) for owner in ("ann", "bob", "bob", "bob")]
-        return [*owners, lock.Release("printer", "bob"), lock.Acquire("disk", "ann")]
+        return [*owners, lock.Unlock("printer", "bob"), lock.Acquire("disk", "ann")]
 
     def queries(self):
         return [lock.IsFree("printer")]
@@ -134,7 +134,7 @@ async def replace_the_leader(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_renewed_lock_stays_and_a_released_one_moves(recipes: Any, seed: int) -> None:
+def test_a_renewed_lock_stays_and_an_unlocked_one_moves(recipes: Any, seed: int) -> None:
     lock = recipes.lock
 
     async def scenario(cluster: Cluster) -> None:
@@ -144,10 +144,10 @@ def test_a_renewed_lock_stays_and_a_released_one_moves(recipes: Any, seed: int) 
             for _ in range(3):
                 await asyncio.sleep(12)
                 await replace_the_leader(cluster)
-                await client.propose(lock.Release("printer", "bob"))  # he is not the owner
+                await client.propose(lock.Unlock("printer", "bob"))  # he is not the owner
                 assert await client.propose(lock.Acquire("printer", "ann")) == fence
             assert not waiting.done()
-            await client.propose(lock.Release("printer", "ann"))
+            await client.propose(lock.Unlock("printer", "ann"))
             assert await asyncio.wait_for(waiting, 1) > fence
             assert await client.propose(lock.Acquire("printer", "ann")) is None
 
