@@ -17,7 +17,7 @@ from raftify.entries import zones
 from raftify.entries.encoding import EntryAdmission, json_result_codec
 from raftify.entries.zones import ZoneError
 from raftify.errors import UnsupportedCommand
-from raftify.machines import dataclass_classes
+from raftify.machines import values as state_values
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 
@@ -209,7 +209,7 @@ async def test_a_member_without_the_zone_also_pauses_at_a_copy_of_the_state(
     await leader.raft.propose(NextWeek(NINE))
     await cluster.converge()
     with pytest.MonkeyPatch.context() as patch:
-        for module in zones, dataclass_classes:
+        for module in zones, state_values:
             patch.setattr(module, "ZoneInfo", lambda _name: ZoneInfo("Mars/Olympus"))
         member.start()
         await asyncio.sleep(20)

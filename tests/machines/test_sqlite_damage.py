@@ -14,8 +14,8 @@ import pytest
 
 from raftify import Raft, SqliteStateMachine
 from raftify.errors import QueryFailed, StateMachineError
-from raftify.machines import sqlite_file
-from raftify.machines.sqlite_damage import damage_in_snapshot
+from raftify.machines.sqlite import file as sqlite_file
+from raftify.machines.sqlite.damage import damage_in_snapshot
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import ProblemKind
 from tests.machines.test_sqlite import Sql

@@ -13,8 +13,8 @@ import pytest
 from raftify import ConfigError, RejectEntry
 from raftify.entries.time_source import TimeSource
 from raftify.errors import StorageError
-from raftify.machines import sqlite_connection
-from raftify.machines.sqlite_errors import of_unknown_cause
+from raftify.machines.sqlite import connection as sqlite_connection
+from raftify.machines.sqlite.errors import of_unknown_cause
 from tests.machines.test_sqlite import LAST, Sql, Step, fill, swallow, upgraded
 
 

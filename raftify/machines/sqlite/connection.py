@@ -3,7 +3,7 @@
 Three mechanisms do that, because each misses something:
 
 - The *authorizer* refuses statements when SQLite compiles them: COMMIT, ATTACH, most pragmas.
-- Functions such as `random()` are replaced (`sqlite_functions.py`). The authorizer would not see
+- Functions such as `random()` are replaced (`functions.py`). The authorizer would not see
   the DEFAULT of a column, or a bound value 'now'.
 - The cursors record each fault of the machine. If `apply` caught a full disk and continued, this
   member alone would have another state.
@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from raftify.entries.time_source import CURRENT_SOURCE, NO_SOURCE
 from raftify.errors import ConfigError, RejectEntry
-from raftify.machines.sqlite_errors import is_fault
+from raftify.machines.sqlite.errors import is_fault
 
 #: Ends each statement of raftify. The authorizer does not see a text that is compiled already, so a
 #: program must not be able to write the same one.

@@ -20,7 +20,7 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-from raftify.machines.sqlite_connection import Connection
+from raftify.machines.sqlite.connection import Connection
 
 #: The name of each table and view, also in quotes.
 _TABLES: Final = """

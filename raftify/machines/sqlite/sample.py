@@ -33,8 +33,8 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final
 
-from raftify.machines.sqlite_connection import Connection
-from raftify.machines.sqlite_file import DatabaseFile
+from raftify.machines.sqlite.connection import Connection
+from raftify.machines.sqlite.file import DatabaseFile
 
 #: The limit for the rows of a comparison. Each row and each value counts as some further bytes.
 _BYTES: Final = 4 << 20

@@ -1,21 +1,15 @@
-"""StateClasses: the classes that a state of dataclasses can contain, and the parts of each value.
+"""StateClasses: the classes that a state of dataclasses can contain.
 
 The type hints only name the classes. The type of each value decides how it is written. Decoding by
 the hints would silently change ordinary states: an `int` in a field for floats, a subclass, or the
-zone of a time.
-
-Each value is *plain*, and JSON holds it as it is, or it consists of *parts*, which are values
-again. The parts of `Account("ann", 5)` are "ann" and 5. Those of `Decimal("1.10")` are "1.10".
+zone of a time. `machines/values.py` defines the *parts* of a value.
 """
 
 from __future__ import annotations
 
-from base64 import b64decode, b64encode
-from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Collection
 from dataclasses import MISSING, Field, fields, is_dataclass
-from datetime import UTC, date, datetime, time, timedelta, timezone
-from decimal import Decimal
 from enum import Enum, Flag
 from functools import cached_property, partial
 from inspect import getmembers_static, isabstract
@@ -24,18 +18,15 @@ from typing import (
     Annotated,
     Any,
     Final,
-    NamedTuple,
     cast,
     get_args,
     get_origin,
     get_type_hints,
     is_typeddict,
 )
-from uuid import UUID
-from zoneinfo import ZoneInfo
 
-from raftify.errors import ConfigError, UnsupportedSnapshot
-from raftify.machines.dataclass_models import (
+from raftify.errors import ConfigError
+from raftify.machines.models import (
     FIELDS_SET,
     generic_origin,
     is_marker,
@@ -43,14 +34,8 @@ from raftify.machines.dataclass_models import (
     library_attributes,
     model_hints,
 )
+from raftify.machines.values import COLLECTIONS, CONVERSIONS, IMMUTABLE, PLAIN
 
-#: An `int` is plain, too, if it is below `INT_LIMIT`. Python refuses the decimal text of a huge
-#: one.
-PLAIN: Final[frozenset[type]] = frozenset({str, float, bool, NoneType})
-INT_LIMIT: Final = 2**64
-COLLECTIONS: Final[frozenset[type]] = frozenset(
-    {list, tuple, deque, set, frozenset, dict, OrderedDict, Counter}
-)
 _LOCAL_ADVICE: Final = "If it is no state, keep it in `local_attributes` of the state machine"
 #: Since pydantic 2.10, a `default_factory` can take the other fields as its argument.
 _TAKES_FIELDS: Final = "default_factory_takes_validated_data"
@@ -58,78 +43,6 @@ _DEFAULTDICT: Final = (
     "a defaultdict, which a read changes on one member only. Use a Counter, or a dict with "
     "`setdefault` and `get`"
 )
-
-
-class Conversion(NamedTuple):
-    """`split` returns the parts of a value, and `join` makes an equal value of them."""
-
-    split: Callable[[Any], Collection[Any]]
-    join: Callable[[list[Any]], Any]
-
-
-def _split_dict(mapping: dict[Any, Any]) -> list[Any]:
-    return [part for item in mapping.items() for part in item]
-
-
-def join_dict(parts: Iterable[Any]) -> dict[Any, Any]:
-    """Return the dict of alternating keys and values. Unlike `dict`, it lets other threads run."""
-    remaining = iter(parts)
-    return {key: next(remaining) for key in remaining}
-
-
-def _split_time(value: datetime | time) -> tuple[Any, ...]:
-    if type(value.tzinfo).__name__ == "TzInfo":  # a fixed offset that pydantic has parsed
-        value = value.replace(tzinfo=timezone(value.utcoffset() or timedelta()))
-    if not value.fold and (value.tzinfo is None or value.tzinfo is UTC):
-        return (value.isoformat(),)
-    return value.replace(tzinfo=None).isoformat(), value.tzinfo, value.fold
-
-
-def _join_time(kind: type[datetime | time], parts: list[Any]) -> datetime | time:
-    value = kind.fromisoformat(parts[0])
-    return value.replace(tzinfo=parts[1], fold=parts[2]) if parts[1:] else value
-
-
-def _split_zone(zone: ZoneInfo) -> list[str]:
-    if not zone.key:
-        raise ConfigError("is a zone from a file: create it from its name")
-    return [zone.key]
-
-
-def _join_zone(parts: list[Any]) -> ZoneInfo:
-    try:
-        return ZoneInfo(parts[0])
-    except KeyError as error:
-        raise UnsupportedSnapshot(
-            f"the time zone {parts[0]!r:.60} is unknown on this machine: install or update `tzdata`"
-        ) from error
-
-
-def _as_text(write: Callable[[Any], str], read: Callable[[str], Any]) -> Conversion:
-    return Conversion(lambda value: [write(value)], lambda parts: read(parts[0]))
-
-
-#: The types of Python that have parts.
-CONVERSIONS: Final[dict[type, Conversion]] = {
-    **{kind: Conversion(lambda value: value, kind) for kind in (list, tuple, set, frozenset)},
-    dict: Conversion(_split_dict, join_dict),
-    OrderedDict: Conversion(_split_dict, lambda parts: OrderedDict(join_dict(parts))),
-    Counter: Conversion(_split_dict, lambda parts: Counter(join_dict(parts))),
-    deque: Conversion(lambda value: [value.maxlen, *value], lambda p: deque(p[1:], p[0])),
-    int: _as_text(hex, partial(int, base=16)),
-    bytes: _as_text(lambda value: b64encode(value).decode(), b64decode),
-    Decimal: _as_text(str, Decimal),
-    UUID: _as_text(str, UUID),
-    date: _as_text(date.isoformat, date.fromisoformat),
-    **{kind: Conversion(_split_time, partial(_join_time, kind)) for kind in (datetime, time)},
-    timedelta: Conversion(lambda v: [v.days, v.seconds, v.microseconds], lambda p: timedelta(*p)),
-    timezone: Conversion(lambda value: value.__getinitargs__(), lambda parts: timezone(*parts)),
-    ZoneInfo: Conversion(_split_zone, _join_zone),
-}
-#: The values of these types cannot change.
-IMMUTABLE: Final = CONVERSIONS.keys() - COLLECTIONS | PLAIN | {tuple, frozenset}
-#: The values of these types contain nothing that can change.
-SINGLE_VALUES: Final = frozenset(IMMUTABLE - COLLECTIONS | {object})
 
 
 class Unknown(str):

@@ -1,7 +1,7 @@
 """SqliteStateMachine: a state in an SQLite file, for which a program writes only SQL.
 
 Each entry has the effect of one transaction, which also stores its index. The entries of a batch
-share a commit (`sqlite_transactions.py`). Queries run beside them (`sqlite_readers.py`).
+share a commit (`transactions.py`). Queries run beside them (`readers.py`).
 
 Invariants:
 
@@ -11,7 +11,7 @@ Invariants:
 - A new database gets no time and no random values, because the first members of a cluster must
   create equal ones. A release whose new step needs them there does not start on any member.
 - A node that gets its state from a snapshot starts also if a new database cannot run the steps.
-- No snapshot replaces the rows of a file that the user has brought (`sqlite_adoption.py`).
+- No snapshot replaces the rows of a file that the user has brought (`adoption.py`).
 - `state_corruption` is set only for a file that SQLite cannot open, or in which a check has found
   damage. An error code alone could have the same cause on all members.
 """
@@ -35,18 +35,18 @@ from raftify.errors import ConfigError, RejectEntry, StorageCorrupted, StorageEr
 from raftify.errors.arguments import user_path
 from raftify.errors.tracebacks import place_of, with_place
 from raftify.machines.changes import OWN_ATTRIBUTES, NoteOfAttributes, data_attributes
-from raftify.machines.sqlite_adoption import Adoption, checksum_of_rows, needs_adoption
-from raftify.machines.sqlite_damage import damage_in_snapshot, is_corruption
-from raftify.machines.sqlite_errors import (
+from raftify.machines.sqlite.adoption import Adoption, checksum_of_rows, needs_adoption
+from raftify.machines.sqlite.damage import damage_in_snapshot, is_corruption
+from raftify.machines.sqlite.errors import (
     DamagedSnapshot,
     check_space_to_restore,
     of_unknown_cause,
     storage_errors,
 )
-from raftify.machines.sqlite_file import DatabaseFile
-from raftify.machines.sqlite_readers import RUNNING, View
-from raftify.machines.sqlite_sample import DatabaseSampler
-from raftify.machines.sqlite_text import content_of
+from raftify.machines.sqlite.file import DatabaseFile
+from raftify.machines.sqlite.readers import RUNNING, View
+from raftify.machines.sqlite.sample import DatabaseSampler
+from raftify.machines.sqlite.text import content_of
 from raftify.state_machine import (
     BinaryWriter,
     StateView,

@@ -30,10 +30,10 @@ from typing import Final
 
 from raftify.entries.time_source import CURRENT_SOURCE
 from raftify.errors import ConfigError, StorageError
-from raftify.machines.sqlite_connection import Connection
-from raftify.machines.sqlite_errors import is_fault
-from raftify.machines.sqlite_functions import EntryFunctions, RefusedWrite
-from raftify.machines.sqlite_wal import WriteAheadLog
+from raftify.machines.sqlite.connection import Connection
+from raftify.machines.sqlite.errors import is_fault
+from raftify.machines.sqlite.functions import EntryFunctions, RefusedWrite
+from raftify.machines.sqlite.wal import WriteAheadLog
 
 #: It also gives `last_insert_rowid()` and `changes()` the same value on all members.
 _STORE_INDEX: Final = "REPLACE INTO _raftify VALUES (0, ?, ?, ?, ?)"

@@ -29,9 +29,9 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from raftify.entries.time_source import CURRENT_SOURCE
 from raftify.errors import ConfigError, StorageError
-from raftify.machines.sqlite_calls import Call, calls_of_writes
-from raftify.machines.sqlite_connection import Connection
-from raftify.machines.sqlite_errors import storage_errors
+from raftify.machines.sqlite.calls import Call, calls_of_writes
+from raftify.machines.sqlite.connection import Connection
+from raftify.machines.sqlite.errors import storage_errors
 
 #: The functions that understand 'now', and the positions of the times among their arguments.
 _TIME_POSITIONS: Final = {

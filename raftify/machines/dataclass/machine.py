@@ -9,11 +9,12 @@ from typing import Any, BinaryIO, ClassVar, Final
 
 from raftify.errors import ConfigError
 from raftify.machines.changes import OWN_ATTRIBUTES, Note, NoteOfAttributes, data_attributes
-from raftify.machines.dataclass_classes import SINGLE_VALUES, StateClasses
-from raftify.machines.dataclass_copy import copy_of
-from raftify.machines.dataclass_sample import StateSampler
-from raftify.machines.dataclass_snapshot import read_state, write_state
-from raftify.machines.dataclass_text import StateText
+from raftify.machines.dataclass.classes import StateClasses
+from raftify.machines.dataclass.copies import copy_of
+from raftify.machines.dataclass.sample import StateSampler
+from raftify.machines.dataclass.snapshot import read_state, write_state
+from raftify.machines.dataclass.text import StateText
+from raftify.machines.values import SINGLE_VALUES
 from raftify.state_machine import (
     BinaryWriter,
     FindChange,

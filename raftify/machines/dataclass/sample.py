@@ -2,7 +2,7 @@
 
 The members cannot choose the items of a dict by their position, because its order can differ
 without any harm. To choose by a hash, each member would have to read all keys. So the leader names
-the parts, and the members look them up. `dataclass_parts.py` defines parts, steps and outlines.
+the parts, and the members look them up. `parts.py` defines parts, steps and outlines.
 
 Example: `[0, "accounts", 1, "ann", 1, "bob"]` names three parts, each by its parent and a step.
 Part 0 is always the state itself, part 1 is its field `accounts`, and the parts 2 and 3 are items
@@ -31,8 +31,8 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
-from raftify.machines.dataclass_classes import StateClasses
-from raftify.machines.dataclass_parts import MISSING, StateParts
+from raftify.machines.dataclass.classes import StateClasses
+from raftify.machines.dataclass.parts import MISSING, StateParts
 
 #: The limits for `StateParts.work` in the two halves of a sample.
 _RECENT_WORK: Final = 2_000

@@ -23,15 +23,9 @@ from typing import Any, Final
 from zlib import crc32
 
 from raftify.errors import ConfigError
-from raftify.machines.dataclass_classes import (
-    COLLECTIONS,
-    INT_LIMIT,
-    PLAIN,
-    StateClasses,
-    Unknown,
-    constant_defaults,
-)
-from raftify.machines.dataclass_models import FIELDS_SET
+from raftify.machines.dataclass.classes import StateClasses, Unknown, constant_defaults
+from raftify.machines.models import FIELDS_SET
+from raftify.machines.values import COLLECTIONS, INT_LIMIT, PLAIN
 
 #: A sample has about this many items of a collection. Nested collections share that number.
 _SAMPLE_ITEMS: Final = 2_000

@@ -29,8 +29,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from raftify.machines.sqlite_connection import Connection
-from raftify.machines.sqlite_readers import Readers
+from raftify.machines.sqlite.connection import Connection
+from raftify.machines.sqlite.readers import Readers
 
 #: A WAL of this size needs no attention. SQLite shrinks a larger one to it when it reuses the file.
 USUAL_BYTES: Final = 16_000_000

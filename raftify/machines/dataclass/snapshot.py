@@ -26,17 +26,10 @@ from itertools import chain
 from typing import Any, Final
 
 from raftify.errors import ConfigError, UnsupportedSnapshot
-from raftify.machines.dataclass_classes import (
-    CONVERSIONS,
-    IMMUTABLE,
-    INT_LIMIT,
-    PLAIN,
-    StateClasses,
-    Unknown,
-    constant_defaults,
-)
-from raftify.machines.dataclass_models import create_model, is_model
-from raftify.machines.dataclass_text import StateText
+from raftify.machines.dataclass.classes import StateClasses, Unknown, constant_defaults
+from raftify.machines.dataclass.text import StateText
+from raftify.machines.models import create_model, is_model
+from raftify.machines.values import CONVERSIONS, IMMUTABLE, INT_LIMIT, PLAIN
 
 _FORMAT: Final = 1
 _MAX_DEPTH: Final = 100

@@ -29,9 +29,9 @@ from pathlib import Path
 from typing import Final
 
 from raftify.errors import ConfigError, StorageError
-from raftify.machines.sqlite_connection import Connection
-from raftify.machines.sqlite_damage import find_damage
-from raftify.machines.sqlite_file import PAGE_BYTES, DatabaseFile, add_own_table
+from raftify.machines.sqlite.connection import Connection
+from raftify.machines.sqlite.damage import find_damage
+from raftify.machines.sqlite.file import PAGE_BYTES, DatabaseFile, add_own_table
 
 #: The statements of the user, in their order. A virtual table creates its shadow tables itself.
 _DEFINITIONS: Final = """

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from random import Random
 from typing import Final
 
-from raftify.machines.sqlite_connection import Connection
+from raftify.machines.sqlite.connection import Connection
 
 _TABLES: Final = """
 SELECT name FROM pragma_table_list WHERE type = 'table' AND schema = 'main'

@@ -16,7 +16,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
-from raftify.machines.sqlite_connection import Connection
+from raftify.machines.sqlite.connection import Connection
 
 _Configure = Callable[[sqlite3.Connection], None]
 

@@ -26,16 +26,10 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final
 
-from raftify.machines.dataclass_classes import (
-    COLLECTIONS,
-    CONVERSIONS,
-    INT_LIMIT,
-    PLAIN,
-    StateClasses,
-    constant_defaults,
-)
-from raftify.machines.dataclass_models import FIELDS_SET, create_model, is_model
-from raftify.machines.dataclass_text import StateText
+from raftify.machines.dataclass.classes import StateClasses, constant_defaults
+from raftify.machines.dataclass.text import StateText
+from raftify.machines.models import FIELDS_SET, create_model, is_model
+from raftify.machines.values import COLLECTIONS, CONVERSIONS, INT_LIMIT, PLAIN
 
 #: The result of a step that leads to no item.
 MISSING: Final = object()

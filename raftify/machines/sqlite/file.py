@@ -28,12 +28,12 @@ from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, NoReturn
 
 from raftify.errors import ConfigError, UnsupportedSnapshot
-from raftify.machines.sqlite_connection import Connection
-from raftify.machines.sqlite_damage import find_damage
-from raftify.machines.sqlite_functions import EntryFunctions, use_time_of_reads
-from raftify.machines.sqlite_readers import RUNNING, Readers
-from raftify.machines.sqlite_transactions import Transactions
-from raftify.machines.sqlite_wal import USUAL_BYTES, WriteAheadLog
+from raftify.machines.sqlite.connection import Connection
+from raftify.machines.sqlite.damage import find_damage
+from raftify.machines.sqlite.functions import EntryFunctions, use_time_of_reads
+from raftify.machines.sqlite.readers import RUNNING, Readers
+from raftify.machines.sqlite.transactions import Transactions
+from raftify.machines.sqlite.wal import USUAL_BYTES, WriteAheadLog
 from raftify.state_machine import BinaryWriter
 
 _CHUNK_BYTES: Final = 1 << 20

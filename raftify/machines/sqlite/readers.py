@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 
 from raftify.entries.time_source import CURRENT_SOURCE, NO_SOURCE
 from raftify.errors import Overloaded
-from raftify.machines.sqlite_connection import Connection
+from raftify.machines.sqlite.connection import Connection
 
 T = TypeVar("T")
 

@@ -12,8 +12,9 @@ from enum import Enum
 from typing import Any
 
 from raftify.errors import ConfigError
-from raftify.machines.dataclass_classes import COLLECTIONS, CONVERSIONS, SINGLE_VALUES, StateClasses
-from raftify.machines.dataclass_models import FIELDS_SET
+from raftify.machines.dataclass.classes import StateClasses
+from raftify.machines.models import FIELDS_SET
+from raftify.machines.values import COLLECTIONS, CONVERSIONS, SINGLE_VALUES
 
 
 def copy_of(classes: StateClasses, result: object) -> Any:
