@@ -222,7 +222,7 @@ class Connection(sqlite3.Connection):
         "thread",
     )  # fmt: skip
 
-    def __init__(self, path: str | Path, **options: Any) -> None:
+    def __init__(self, path: str | Path, *, descriptor: object = None, **options: Any) -> None:
         super().__init__(path, isolation_level=None, check_same_thread=False, **options)
         #: The cursors that are alive. Optimized: a `WeakSet` runs Python code for each of them.
         self.cursors = set[weakref.ref[sqlite3.Cursor | sqlite3.Blob]]()
@@ -251,7 +251,7 @@ class Connection(sqlite3.Connection):
         #: The thread that has used the connection last.
         self.thread = get_ident()
         #: An object that must live as long as this connection is open.
-        self.descriptor: object = None
+        self._descriptor = descriptor
         self._is_trusted = False
         self._is_abandoned = False
         self._closing = Lock()
@@ -264,7 +264,7 @@ class Connection(sqlite3.Connection):
     def close(self) -> None:
         with self._closing:
             super().close()
-        self.descriptor = None
+        self._descriptor = None
 
     def interrupt(self) -> None:
         """End the running statements. Any thread can call this, also after `close`."""

@@ -255,8 +255,8 @@ class _Connections:
         with self._lock:
             if self._is_closed:
                 raise sqlite3.ProgrammingError("Cannot operate on a closed database.")
-            db = Connection(f"{self._uri}?mode={mode}", uri=True, timeout=timeout)
-            db.descriptor = self.descriptor
+            uri = f"{self._uri}?mode={mode}"
+            db = Connection(uri, descriptor=self.descriptor, uri=True, timeout=timeout)
             self._open.add(db)
         return db
 

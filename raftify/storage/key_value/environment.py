@@ -59,6 +59,7 @@ class KeyValueEnvironment:
 
     def __init__(self, backend: Backend, path: Path) -> None:
         """Open the existing store in the directory `path`. Raises ConfigError and StorageError."""
+        self.backend = backend
         self.path = path
         #: The class of the error of a failed commit; None if no commit has failed.
         self._failure: type[StorageError] | None = None

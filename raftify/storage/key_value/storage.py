@@ -43,8 +43,7 @@ class KeyValueStorage(RecordStorage):
     Each node needs its own directory. Each change is one call of the store's `write`.
     """
 
-    #: The argument of `create`.
-    backend: Backend
+    _env: KeyValueEnvironment
     # A transaction keeps the blocks that it deletes in memory.
     _blocks_for_space = BLOCKS_PER_WRITE
 
@@ -74,9 +73,12 @@ class KeyValueStorage(RecordStorage):
         """
         check_backend(backend)
         open_environment = partial(_open_environment, backend)
-        storage = cls._open(STORE_NAME, open_environment, log_dir, config, logger)
-        storage.backend = backend
-        return storage
+        return cls._open(STORE_NAME, open_environment, log_dir, config, logger)
+
+    @property
+    def backend(self) -> Backend:
+        """The argument of `create`."""
+        return self._env.backend
 
 
 def _open_environment(backend: Backend, path: Path, _config: Config) -> KeyValueEnvironment:
