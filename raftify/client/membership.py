@@ -49,6 +49,7 @@ from raftify.peers import (
     check_index,
     check_node_id,
     check_peer,
+    peers_in,
 )
 from raftify.transport.interface import NodeApi
 from raftify.wire.records import decode_peers, encode_peers
@@ -84,9 +85,7 @@ def conf_change(
             changes.append(ConfChangeSingle(change_type, node_id))
     changes += [ConfChangeSingle(ConfChangeType.REMOVE_NODE, node_id) for node_id in _ids(remove)]
     _check(changes)
-    given: object = transition
-    if not isinstance(given, ConfChangeTransition):
-        raise TypeError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
+    _check_transition(transition)
     return ConfChangeV2(transition, tuple(changes), encode_peers(peers) if peers else b"")
 
 
@@ -129,9 +128,7 @@ def first_members(members: Mapping[int, str] | Mapping[int, Peer]) -> Peers:
         raise TypeError(f"members must be {{id: 'host:port'}} or Peers, not {members!r:.60}")
     if not members:
         raise ConfigError("members is empty: a cluster needs at least one voter")
-    named = [
-        peer if isinstance(peer, Peer) else Peer(node_id, peer) for node_id, peer in members.items()
-    ]
+    named = peers_in(members)
     if [peer.node_id for peer in named] != list(members):
         raise ConfigError("members has a Peer whose node_id differs from its key")
     return Peers(named)
@@ -141,9 +138,7 @@ def check_change(change: object) -> ConfChangeV2:
     """Return `change`, which must be a `ConfChangeV2` with valid fields."""
     if not isinstance(change, ConfChangeV2):
         raise TypeError(f"expected a ConfChangeV2, not {type(change).__name__}")
-    given: object = change.transition
-    if not isinstance(given, ConfChangeTransition):
-        raise TypeError(f"transition must be a ConfChangeTransition, not {given!r:.60}")
+    _check_transition(change.transition)
     if not isinstance(change.context, bytes):
         raise TypeError(f"context must be bytes, not {type(change.context).__name__}")
     singles: list[ConfChangeSingle] = []
@@ -171,10 +166,7 @@ def check_ids(ids: Iterable[int]) -> None:
 def _checked_members(members: Members) -> list[Peer | int]:
     """Return the members as a list. Raise ConfigError if an id or address is invalid."""
     if isinstance(members, Mapping):
-        named: list[Peer | int] = [
-            known if isinstance(known, Peer) else Peer(node_id, known)
-            for node_id, known in members.items()
-        ]
+        named: list[Peer | int] = list(peers_in(members))
     else:
         named = cast("list[Peer | int]", as_list("a list of members", members))
     for member in named:
@@ -190,6 +182,11 @@ def _checked_index(if_index: int | None) -> int:
     if if_index is not None and not 0 < whole_number("if_index", if_index) < 1 << 64:
         raise ConfigError(f"if_index must be the index of a membership, not {if_index!r:.60}")
     return if_index or 0
+
+
+def _check_transition(transition: object) -> None:
+    if not isinstance(transition, ConfChangeTransition):
+        raise TypeError(f"transition must be a ConfChangeTransition, not {transition!r:.60}")
 
 
 def _ids(ids: Iterable[int]) -> list[int]:

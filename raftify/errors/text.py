@@ -84,3 +84,9 @@ def group_addresses(texts: dict[str, str]) -> list[tuple[str, str]]:
         (", ".join(group), shared if len(group) > 1 else texts[group[0]])
         for shared, group in groups.items()
     ]
+
+
+def join_by_address(texts: dict[str, str]) -> str:
+    """Join the groups of `group_addresses`. A text gets its addresses unless it names them."""
+    groups = group_addresses(texts)
+    return "; ".join(text if where in text else f"{where}: {text}" for where, text in groups)

@@ -26,6 +26,7 @@ from raftify.peers.members import (
     check_peer,
     fingerprint,
     node_label,
+    peers_in,
 )
 from raftify.peers.membership import (
     FEATURE_LEVEL_RELEASES,
@@ -62,6 +63,7 @@ __all__ = [
     "fingerprint",
     "label_of",
     "node_label",
+    "peers_in",
     "reachable_address",
     "split_addresses",
     "with_port",

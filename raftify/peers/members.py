@@ -87,6 +87,14 @@ def fingerprint(store_id: str) -> str:
     return _FINGERPRINT_MARK + sha256(store_id.encode()).hexdigest()[:32]
 
 
+def peers_in(members: Mapping[int, str | Peer]) -> list[Peer]:
+    """Return the values of `members`, with a `Peer` for each address. They are not checked."""
+    return [
+        value if isinstance(value, Peer) else Peer(node_id, value)
+        for node_id, value in members.items()
+    ]
+
+
 class Peers(Mapping[int, Peer]):
     """An immutable mapping from node ids to peers, made of a list of `Peer` or of addresses by id.
 
@@ -101,10 +109,7 @@ class Peers(Mapping[int, Peer]):
 
     def __init__(self, peers: Iterable[Peer] | Mapping[int, str | Peer] = ()) -> None:
         if isinstance(peers, Mapping):
-            peers = [
-                value if isinstance(value, Peer) else Peer(node_id, value)
-                for node_id, value in peers.items()
-            ]
+            peers = peers_in(peers)
         if not isinstance(peers, Iterable):
             raise TypeError(
                 f"peers must be {{id: 'host:port'}} or a list of Peer, not {peers!r:.60}"

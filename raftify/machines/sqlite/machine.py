@@ -58,7 +58,6 @@ from raftify.state_machine import (
 _DIGEST_BYTES: Final = 1 << 20
 _OWN_ATTRIBUTES: Final = OWN_ATTRIBUTES | {
     "_open_file", "_writing_thread", "_shares_commits", "_adoption", "_failed_step",
-    "state_corruption",
 }  # fmt: skip
 #: The attributes that the node changes with the state. A query sees those of its view.
 _OF_THE_STATE: Final = ("cluster_version", "entry_index", "entry_term")
@@ -216,8 +215,6 @@ class SqliteStateMachine(StreamingStateMachine):
     @property
     def _file(self) -> DatabaseFile:
         """Opens the file late, because another process can still run this node, or fork."""
-        if self._writing_thread == threading.get_ident() and self._open_file is not None:
-            return self._open_file  # optimized: an entry needs no lock
         return self._open(may_get_snapshot=bool(self.log_id))
 
     def _open(self, *, may_get_snapshot: bool) -> DatabaseFile:
