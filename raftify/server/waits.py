@@ -14,7 +14,7 @@ from inspect import isawaitable, iscoroutinefunction
 from operator import call
 from typing import Any, Final
 
-from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.apply.machine_reads import MachineReads
 from raftify.node.shared.context import NodeContext
 from raftify.node.waits import Waits
 from raftify.state_machine import query_in_bytes
@@ -28,18 +28,18 @@ _KEEP_SECONDS: Final = 1.0
 class NodeWaits:
     """Creates the conditions of `wait_for`, and passes the events of the node to their `Waits`."""
 
-    def __init__(self, context: NodeContext, runner: StateMachineRunner) -> None:
-        machine = self._machine = runner.state_machine
+    def __init__(self, context: NodeContext, reads: MachineReads) -> None:
+        machine = self._machine = reads.state_machine
         self._state = context.state
         self._raw = context.raw
-        self._query = query_in_bytes(machine, runner.checks.checked_query())
-        self._checks = runner.checks
+        self._query = query_in_bytes(machine, reads.checks.checked_query())
+        self._checks = reads.checks
         self._is_query_async = iscoroutinefunction(machine.query)
         self._functions: Waits[Any] = Waits(
-            context, runner, call, on_loop=iscoroutinefunction(machine.apply)
+            context, reads, call, on_loop=iscoroutinefunction(machine.apply)
         )
-        self._queries = Waits(context, runner, self._has_changed, on_loop=self._is_query_async)
-        self._clients = Waits(context, runner, self._has_changed, on_loop=self._is_query_async)
+        self._queries = Waits(context, reads, self._has_changed, on_loop=self._is_query_async)
+        self._clients = Waits(context, reads, self._has_changed, on_loop=self._is_query_async)
         self._all: tuple[Waits[Any], ...] = self._functions, self._queries, self._clients
 
     # -- the callers ------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from typing import Final, TypeVar
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import SerialExecutor
 from raftify.errors import RaftifyError
-from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.apply.machine_reads import MachineReads
 from raftify.state_machine import StateView
 
 T = TypeVar("T")
@@ -46,11 +46,11 @@ _CLEANUP_SECONDS: Final = 0.1
 class ViewQueries:
     """The queue of the queries, and a task for each reader thread that is in use."""
 
-    def __init__(self, runner: StateMachineRunner, background: BackgroundTasks) -> None:
-        self._runner = runner
+    def __init__(self, reads: MachineReads, background: BackgroundTasks) -> None:
+        self._reads = reads
         self._background = background
         self._waiting: deque[_Query] = deque()
-        self._idle = list(reversed(runner.readers))
+        self._idle = list(reversed(reads.readers))
         #: The readers in use that are not slow, and so take the waiting queries soon.
         self._quick = set[SerialExecutor]()
 
@@ -82,7 +82,7 @@ class ViewQueries:
 
     async def _use_view(self, reader: SerialExecutor) -> None:
         """Answer the first waiting queries in one view."""
-        work = _Work(self._runner, reader.clock)
+        work = _Work(self._reads, reader.clock)
 
         def select() -> Callable[[StateView], None]:
             count = min(len(self._waiting), _MAX_QUERIES)
@@ -90,7 +90,7 @@ class ViewQueries:
             return work.run
 
         try:
-            starting = asyncio.ensure_future(self._runner.start_in_view(reader, select))
+            starting = asyncio.ensure_future(self._reads.start_in_view(reader, select))
             while not (await asyncio.wait([starting], timeout=_CLEANUP_SECONDS))[0]:
                 self._waiting = deque(_unanswered(self._waiting))
             running = starting.result()
@@ -126,12 +126,12 @@ class ViewQueries:
 class _Work:
     """The queries of one view. Its thread and the event loop share the two queues."""
 
-    def __init__(self, runner: StateMachineRunner, clock: Callable[[], float]) -> None:
+    def __init__(self, reads: MachineReads, clock: Callable[[], float]) -> None:
         self.queries: deque[_Query] = deque()
         #: The future of the query that the thread is running.
         self.running: asyncio.Future[bytes] | None = None
         self._results: deque[tuple[asyncio.Future[bytes], bytes | RaftifyError]] = deque()
-        self._runner = runner
+        self._reads = reads
         self._clock = clock
         self._view: StateView | None = None
 
@@ -141,7 +141,7 @@ class _Work:
         end = self._clock() + _VIEW_SECONDS
         for future, data in _drain(self.queries.popleft):
             self.running = future
-            result = self._runner.answer(data, view)
+            result = self._reads.answer(data, view)
             self.running = None
             self._results.append((future, result))
             if self._clock() > end:

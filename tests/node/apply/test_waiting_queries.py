@@ -13,6 +13,7 @@ import pytest
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.node.apply.call_lock import CallLock
+from raftify.node.apply.machine_reads import MachineReads
 from raftify.node.apply.queries import machine_queries
 from raftify.node.apply.runner import StateMachineRunner
 from tests.support.machines import Tally
@@ -55,12 +56,14 @@ async def queue_behind_apply(
     machine: Echo, worker: ThreadWorker, queries: list[bytes]
 ) -> tuple[list[asyncio.Future[bytes]], list[asyncio.Task[None]]]:
     """Start a batch for each query during `apply`. Return their results and their tasks."""
-    runner = StateMachineRunner(machine, Executors(worker, worker, worker))
-    answer = machine_queries(runner, BackgroundTasks(logging.getLogger("test")))
+    executors = Executors(worker, worker, worker)
+    runner = StateMachineRunner(machine, executors)
+    reads = MachineReads(runner, executors, on_changed=pytest.fail)
+    answer = machine_queries(reads, BackgroundTasks(logging.getLogger("test")))
     applying = asyncio.create_task(runner.apply(1, [b"a"]))
     results = [asyncio.Future[bytes]() for _ in queries]
     tasks = [asyncio.ensure_future(answer([each])) for each in zip(results, queries, strict=True)]
-    while runner.waiting_reads < len(queries):  # noqa: ASYNC110 - counts no time
+    while reads.waiting < len(queries):  # noqa: ASYNC110 - counts no time
         await asyncio.sleep(0)
     machine.may_apply.set()
     await applying

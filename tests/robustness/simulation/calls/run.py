@@ -26,7 +26,7 @@ from typing import Any
 from unittest.mock import patch
 
 from raftify import Config, RaftifyError
-from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.apply.durations import Durations
 from raftify.node.loop import recent_calls
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection import RunReport
@@ -83,7 +83,7 @@ class Variant:
                 limits = patch.multiple(recent_calls, _MAX_CALLERS=3, _MAX_RESULT_BYTES=4000)
                 stack.enter_context(limits)
             if self.long_undos:
-                stack.enter_context(patch.object(StateMachineRunner, "undo_seconds", 0.5))
+                stack.enter_context(patch.object(Durations, "expected_undo", 0.5))
             yield
 
 
