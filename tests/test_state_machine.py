@@ -12,6 +12,7 @@ from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.errors import ConfigError
 from raftify.node.apply.machine_reads import MachineReads
 from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.shared.condition import StateCondition
 from raftify.state_machine import BinaryWriter
 
 
@@ -116,5 +117,7 @@ def test_a_streaming_class_does_not_hide_an_inherited_encode() -> None:
 async def test_a_node_can_encode_with_a_snapshot_that_waits() -> None:
     worker = ThreadWorker("test")
     executors = Executors(worker, worker, worker)
-    reads = MachineReads(StateMachineRunner(Waits(), executors), executors, on_changed=pytest.fail)
+    reads = MachineReads(
+        StateMachineRunner(Waits(), executors, StateCondition()), executors, on_changed=pytest.fail
+    )
     assert await reads.encode() == b"waited"

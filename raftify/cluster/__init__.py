@@ -13,4 +13,5 @@ checks.py             completes changes, and rejects those that would stop the c
 promotion.py          the leader promotes nodes that join, when they have caught up
 removal.py            the steps before and after the removal of a voter
 own_membership.py     each node reports its own address, and finds out whether it was removed
+parts.py              creates the parts of a node that are in this folder
 """

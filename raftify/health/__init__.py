@@ -8,4 +8,5 @@ readiness.py            answers the health checks
 probes.py               measures this node and its links, and exchanges the results
 automatic_transfer.py   starts a transfer if the leader is slow, or has a negative priority
 lost_leader.py          suspects a silent leader whose machine does not answer
+parts.py                creates the parts of a node that are in this folder
 """

@@ -189,7 +189,9 @@ async def test_campaign(tmp_path: Path) -> None:
         second = cluster.nodes[2].raft
         # A heartbeat that is still on its way would end the campaign, and no other one follows.
         await second._node.state.wait_until(
-            lambda: second._node._raw.is_leader_silent, timeout=10, what="silence of the leader"
+            lambda: second._node.context.raw.is_leader_silent,
+            timeout=10,
+            what="silence of the leader",
         )
         await second.admin.campaign()
         await second.wait(10).leader(2)

@@ -59,7 +59,7 @@ async def test_a_member_cannot_forge_log_lines(
     absent = next(node for node in cluster.running() if node is not leader)
     absent.crash()
     command = encode_command(SetAddresses((Peer(absent.id, FORGED),)))
-    leader.runtime._raw.propose_batch([Entry(context=command)])
+    leader.runtime.context.raw.propose_batch([Entry(context=command)])
     await asyncio.sleep(20)
     assert "problems.py" in [r.filename for r in caplog.records if "forged" in r.getMessage()]
     assert "".join(caplog.messages).isprintable()

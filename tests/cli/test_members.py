@@ -30,7 +30,7 @@ def ignore_freezes(monkeypatch: pytest.MonkeyPatch) -> None:
 def _has_recorded_itself(raft: Raft[Any]) -> bool:
     node = raft._node
     own = node.state.membership.peers.get(node.state.node_id)
-    return bool(own and own.store_id) and not node._own_membership._is_busy()
+    return bool(own and own.store_id) and not node.parts.cluster.own_membership._is_busy()
 
 
 async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftify import DataclassStateMachine, blocking, create_client
-from raftify.server.raft_node import RaftNode
+from raftify.server.environment import Environment
 from tests.cli.test_reject import status_with
 from tests.support.cli_process import Servers
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(90)]
 YEAR = 365 * 86_400
 
 if flag := os.environ.get("CLOCKS_ARE_AHEAD"):  # in a served process
-    RaftNode._wall_clock = lambda _: time.time() + YEAR * Path(flag).exists()
+    Environment.wall_clock = lambda _: time.time() + YEAR * Path(flag).exists()
 
 
 async def greet(raft, term):

@@ -49,7 +49,9 @@ async def test_concurrent_reads_share_a_read_index_and_a_thread_switch(
             await client.query(b"")
         with (
             patch.object(node.api, "read_index", wraps=node.api.read_index) as rounds,
-            patch.object(node._reads, "query_some", wraps=node._reads.query_some) as switches,
+            patch.object(
+                node.parts.apply.reads, "query_some", wraps=node.parts.apply.reads.query_some
+            ) as switches,
         ):
             assert await asyncio.gather(*(client.query(b"") for _ in range(200))) == [b"a"] * 200
     assert 0 < rounds.call_count <= 5

@@ -190,11 +190,11 @@ async def test_an_accepted_learner_demands_a_proof(cluster: SimulatedCluster) ->
     cluster.nodes[node.id] = node
     context = node.runtime.context
     await cluster.until(lambda: context.state.running is RunningState.RUNNING)
-    expected_before = context.state.expects_proof
+    expected_before = context.state.start.expects_proof
     await ask_to_join(
         context, leader.raft.change_config, ticket.peers, wait_for_vote=False, timeout=5
     )
-    assert (expected_before, context.state.expects_proof) == (False, True)
+    assert (expected_before, context.state.start.expects_proof) == (False, True)
     await cluster.until(lambda: node.id in membership(node).conf_state.voters)
 
 

@@ -27,7 +27,7 @@ def disable_leader_transfer(leader: SimulatedNode) -> None:
     async def no_transfer(**_: object) -> None:
         """Do nothing, as if the transfer had timed out."""
 
-    leader.runtime.transfer.transfer_unless_recent = no_transfer  # type: ignore[method-assign]
+    leader.runtime.parts.transfer.transfer_unless_recent = no_transfer  # type: ignore[method-assign]
 
 
 @simulated(2)

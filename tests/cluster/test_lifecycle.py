@@ -199,6 +199,6 @@ async def test_nodes_that_stop_after_the_creation_have_not_lost_their_disks(
     c.crash()
     for _ in range(200):
         await asyncio.sleep(0.1)
-        assert "lost" not in a.runtime.state.waiting_for
-    assert "for an answer of" in a.runtime.state.waiting_for
+        assert "lost" not in a.runtime.state.start.waiting_for
+    assert "for an answer of" in a.runtime.state.start.waiting_for
     assert a.runtime.report().is_waiting_for_leader

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import shutil
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -353,7 +354,7 @@ async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(
     test.start()
     await cluster.until(lambda: test.runtime.state.running is RunningState.RUNNING)
     if claims_address:
-        test.runtime.state.address = b.address
+        test.runtime.state.setup = replace(test.runtime.state.setup, address=b.address)
         for machine in (a, b, c):
             await machine.runtime.api.discover(test.address, "recovered", timeout=1)
     await asyncio.sleep(30)

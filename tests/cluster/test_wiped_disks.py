@@ -100,7 +100,7 @@ async def test_a_member_keeps_acknowledged_writes_that_an_old_disk_has_lost(
     with pytest.raises(CommittedLogConflict, match="KEEP THE DATA OF THIS NODE"):
         await asyncio.wait_for(member.outcome(), 60)
     assert member.view.disk.last_index == last_index
-    assert leader.runtime._raw.raft.tracker.progress[member.id].matched <= old_index
+    assert leader.runtime.context.raw.raft.tracker.progress[member.id].matched <= old_index
     assert await leader.raft.propose(b"after") == b"after:1"
     # A supervisor starts it again. It must refuse before a leader can send it a snapshot.
     cluster.network.isolate(member.name)

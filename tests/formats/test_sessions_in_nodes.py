@@ -53,4 +53,4 @@ async def test_the_repetition_of_a_failed_entry_is_skipped(cluster: SimulatedClu
     await append_old_entries(leader, poison, poison, request(session, 1))
     await cluster.until(lambda: all(tally(node).counts == {"a": 1} for node in cluster.running()))
     for node in cluster.running():
-        assert len(node.runtime._runner.condition.rejected) == 1
+        assert len(node.runtime.state.condition.rejected) == 1

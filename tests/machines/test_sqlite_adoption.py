@@ -193,7 +193,7 @@ async def test_a_list_of_machines_of_which_one_has_the_file_creates_no_cluster(
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(cluster.start(3), 10)
     nodes = cluster.running()
-    assert ["first states" in node.runtime.state.waiting_for for node in nodes] == [True] * 3
+    assert ["first states" in node.runtime.state.start.waiting_for for node in nodes] == [True] * 3
     assert nodes[1].machine.path.read_bytes() == nodes[1].machine.before
 
 

@@ -284,7 +284,7 @@ async def test_a_new_node_reports_what_it_waits_for(tmp_path: Path) -> None:
     cluster = address, missing = [free_address(), free_address()]
     async with Raft.open(Counter(), address=address, cluster=cluster, data_dir=tmp_path) as node:
         state = node._node.state
-        while not state.waiting_for:
+        while not state.start.waiting_for:
             with suppress(DeadlineExceeded):
                 await node.ready(timeout=0.1)
         async with ClusterPoller([address], Config(), timeout=10) as poller:

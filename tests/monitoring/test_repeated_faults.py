@@ -28,6 +28,6 @@ async def test_the_warning_has_the_time_of_the_last_failed_entry(site: Site) -> 
 async def test_the_warning_has_the_time_of_the_last_failed_method(site: Site) -> None:
     (node,) = await begin(site, 1)
     for seconds in (40, 5):
-        node.runtime._runner.records.record_failure("query", KeyError())
+        node.runtime.call_records.record_failure("query", KeyError())
         await asyncio.sleep(seconds)
         assert ages(node, ProblemKind.METHOD) == [pytest.approx(seconds, abs=1.5)]

@@ -173,7 +173,7 @@ async def test_a_hindered_survivor_only_votes(cluster: SimulatedCluster, hindran
 
     async def schedule(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
         state = cluster.nodes[2].runtime.state
-        state.is_quitting = hindrance == "is quitting"
+        state.stop.is_quitting = hindrance == "is quitting"
         state.runtime_config.elect = hindrance != "must not campaign"
         leader.crash()
 
@@ -332,9 +332,10 @@ def test_the_best_follower_wins_although_its_first_request_has_met_a_lease(advan
             node.resume()
         await asyncio.sleep(cluster.random.uniform(0.5, 0.6))
         if advantage == "priority":
-            best.runtime._raw.raft.priority = 5
+            best.runtime.context.raw.raft.priority = 5
         elif advantage == "health":
-            other.runtime._runner.condition.pause = other.runtime.state.pause = "is paused"
+            other.runtime.state.condition.begin_pause("is paused", "Wait")
+            other.runtime.state.pause = "is paused"
         else:
             cluster.network.cut(leader.name, other.name)
             await leader.raft.propose(b"only on one follower")
@@ -360,4 +361,4 @@ async def test_the_narrow_range_of_timeouts_rarely_splits_distant_voters(
 
 @simulated(1, raft_config=RaftConfig(max_election_tick=30))
 async def test_a_range_of_the_user_stays(cluster: SimulatedCluster) -> None:
-    assert (await cluster.leader()).runtime._raw.raft.max_election_timeout == 30
+    assert (await cluster.leader()).runtime.context.raw.raft.max_election_timeout == 30

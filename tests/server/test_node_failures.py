@@ -103,7 +103,7 @@ def test_an_invalid_committed_entry_is_ignored(entry: Entry) -> None:
     """If a node stopped because of it, it would stop again after every restart."""
     before = Membership.of(Peers({1: "a:1"}), index=1)
     logger = logging.getLogger("test")
-    applier = ConfChangeApplier(FakeRawNode(), before, logger)  # type: ignore[arg-type]  # all it needs
+    applier = ConfChangeApplier(FakeRawNode(), before, pytest.fail, logger)
     assert applier.apply([entry]) is None
     assert applier.membership is before
 
@@ -132,7 +132,7 @@ async def test_a_proposal_that_fails_the_core_gets_the_error(
         def fail(entries: list[Entry]) -> tuple[int, int]:
             raise StorageCorrupted("entry 3 cannot be read")
 
-        monkeypatch.setattr(node.raft._node._raw, "propose_batch", fail)
+        monkeypatch.setattr(node.raft._node.context.raw, "propose_batch", fail)
         with pytest.raises(NodeStopped, match="entry 3 cannot be read"):
             await node.raft.propose(b"a")
         await assert_fails(node, StorageCorrupted)
@@ -148,7 +148,7 @@ async def test_a_read_that_fails_the_core_gets_the_error(
         def fail(context: bytes) -> None:
             raise InvariantViolation("broken by the test")
 
-        monkeypatch.setattr(node.raft._node._raw, "read_index", fail)
+        monkeypatch.setattr(node.raft._node.context.raw, "read_index", fail)
         with pytest.raises(NodeStopped, match="broken by the test"):
             await node.raft.read_index()
         await assert_fails(node, InvariantViolation)

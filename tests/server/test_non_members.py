@@ -18,6 +18,7 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.node.shared.addresses import PeerAddresses
+from raftify.node.shared.start_stop import NodeSetup
 from raftify.node.shared.state import NodeState
 from raftify.peers import MAX_RESERVED_IDS, Address, Membership, Peer
 from raftify.storage.interface import StoreIdentity
@@ -129,7 +130,7 @@ class TestLimitsForDataOfNonMembers:
             Address.parse("h" * 999 + ":1")
 
     async def test_the_number_of_known_non_members_is_limited(self) -> None:
-        state = NodeState(StoreIdentity("c", 1, "store"), "a:1", Membership())
+        state = NodeState(StoreIdentity("c", 1, "store"), NodeSetup("a:1"), Membership())
         transport = RecordingTransport()
         addresses = PeerAddresses(state, transport, None)
         for number in range(300):
@@ -150,7 +151,7 @@ async def test_an_old_answer_does_not_replace_the_address_in_a_handshake() -> No
     members = Membership.of({1: Peer(1, "a:1"), 2: Peer(2, "old:1")}, index=1)
     transport = RecordingTransport()
     addresses = PeerAddresses(
-        NodeState(StoreIdentity("c", 1, "s"), "a:1", members), transport, None
+        NodeState(StoreIdentity("c", 1, "s"), NodeSetup("a:1"), members), transport, None
     )
     addresses.record_address(2, "new:1")
     addresses.suggest_address(2, "old:1")

@@ -23,7 +23,7 @@ async def test_the_removal_of_a_leaving_node_is_not_a_warning(
     """In the README's quick guide, `leave` logged a warning about the removal."""
     caplog.set_level(logging.INFO, LOGGER.name)
     node = cluster.nodes[1]
-    node.runtime.state.pending_leave_calls = 1
+    node.runtime.state.stop.pending_leave_calls = 1
     reject(cluster, 2, REMOVED)
     await node.outcome()
     logged = [

@@ -28,7 +28,7 @@ def others(cluster: SimulatedCluster, leader: SimulatedNode) -> list[SimulatedNo
 
 def isolate_successor(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
     """Let the next transfer wait. A crash would not do: the leader sees a closed connection."""
-    cluster.network.isolate(cluster.nodes[leader.runtime.transfer.choose()].name)
+    cluster.network.isolate(cluster.nodes[leader.runtime.parts.transfer.choose()].name)
 
 
 async def next_leader(cluster: SimulatedCluster, nodes: list[SimulatedNode], old: int) -> int:
@@ -200,9 +200,9 @@ async def test_stopping_a_follower_does_not_affect_the_leader(cluster: Simulated
 
 async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asyncio.Task[None]:
     """Call `quit` on a follower, which then runs for 3 s more."""
-    vars(node.runtime.transfer)["transfer_before_shutdown"] = lambda: asyncio.sleep(3)
+    vars(node.runtime.parts.transfer)["transfer_before_shutdown"] = lambda: asyncio.sleep(3)
     stopping = asyncio.create_task(node.stop())
-    await cluster.until(lambda: node.runtime.state.is_quitting)
+    await cluster.until(lambda: node.runtime.state.stop.is_quitting)
     return stopping
 
 
@@ -299,9 +299,9 @@ async def begin_stop_with_a_proposal_in_the_log(
     for node in cluster.running():
         node.disk_latency = 0.2
     appended = asyncio.ensure_future(leader.raft.propose(b"appended"))
-    await cluster.until(lambda: len(leader.runtime._requests.proposals) == 1)
+    await cluster.until(lambda: len(leader.runtime.parts.loop.requests.proposals) == 1)
     stopping = asyncio.create_task(leader.stop(handover=False))
-    await cluster.until(lambda: leader.runtime._requests.is_stopping)
+    await cluster.until(lambda: leader.runtime.parts.loop.requests.is_stopping)
     return asyncio.gather(appended, stopping)
 
 
@@ -354,7 +354,7 @@ async def test_a_stopping_follower_finishes_its_forwarded_writes_and_refuses_new
     async with cluster.client() as client:
         relay = client._endpoints.node(follower.address, relay=True)
         forwarded = relay.propose(b"forwarded", timeout=30)
-        await cluster.until(lambda: len(leader.runtime._requests.proposals) == 1)
+        await cluster.until(lambda: len(leader.runtime.parts.loop.requests.proposals) == 1)
         stopping = asyncio.create_task(follower.stop())
         await cluster.until(follower.runtime._stop.is_set)
 

@@ -12,6 +12,7 @@ import pytest
 from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.errors import StorageCorrupted
 from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.shared.condition import StateCondition
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.snapshot_header import file_header, split_snapshot
 from tests.support.machines import Tally
@@ -50,7 +51,7 @@ async def test_a_restore_holds_the_snapshot_in_memory_once(tmp_path: Path, heade
     size = 16 << 20
     worker = ThreadWorker("test")
     path.write_bytes(header + bytes(size))
-    runner = StateMachineRunner(Imitator(), Executors(worker, worker, worker))
+    runner = StateMachineRunner(Imitator(), Executors(worker, worker, worker), StateCondition())
     tracemalloc.start()
     try:
         with path.open("rb") as file:

@@ -23,8 +23,8 @@ from raftify.core.types import INVALID_ID, Message, MessageType, Role
 from raftify.errors import RaftifyError
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.approval_notes import ApprovalNotes
-from raftify.node.apply.approvals import Report
 from raftify.node.apply.mixed_releases import MixedReleases
+from raftify.node.shared.approvals import Report
 from raftify.node.shared.context import NodeContext
 
 _APPEND: Final = MessageType.APPEND

@@ -26,7 +26,7 @@ from typing import Final
 
 from raftify.errors import StorageError
 from raftify.node.apply.applier import Applier
-from raftify.node.apply.approvals import Report
+from raftify.node.shared.approvals import Report
 from raftify.node.shared.context import NodeContext
 from raftify.storage.live_note import LiveNote
 from raftify.storage.restart_files import RestartFiles

@@ -21,7 +21,6 @@ from contextlib import suppress
 from typing import Final
 
 from raftify.errors import RaftifyError
-from raftify.node.apply.condition import StateCondition
 from raftify.node.leader.transfer import LeaderTransfer
 from raftify.node.shared.context import NodeContext
 from raftify.wire.report import RunningState
@@ -39,13 +38,11 @@ _MEMORY: Final = 3600
 class HandOver:
     """Transfers the leadership before a long undo, and after repeated rejections."""
 
-    def __init__(
-        self, context: NodeContext, condition: StateCondition, transfer: LeaderTransfer
-    ) -> None:
+    def __init__(self, context: NodeContext, transfer: LeaderTransfer) -> None:
         self._context = context
         self._state = context.state
         self._raw = context.raw
-        self._condition = condition
+        self._condition = context.state.condition
         self._transfer = transfer
         self._unit = context.config.election_timeout
         self._patience = _FIRST_PATIENCE

@@ -42,7 +42,6 @@ from raftify.errors import (
 )
 from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.errors.timeouts import timed_out
-from raftify.node.apply.condition import Phase
 from raftify.node.apply.machine_calls import (
     Work,
     run_to_end,
@@ -53,6 +52,7 @@ from raftify.node.shared.call_records import (
     CallRecords,
     raise_if_cancelled,
 )
+from raftify.node.shared.condition import Phase
 from raftify.node.shared.machine_call import StateMachineCall
 from raftify.state_machine import (
     AbstractStateMachine,

@@ -73,7 +73,7 @@ class Admission:
 
     def admit_first(self, count: int) -> int:
         """Check up to `count` proposals at the head of the queue. Return their number."""
-        classes = self._state.entry_classes
+        classes = self._state.setup.entry_classes
         if classes is None:
             return count
         queued = self._queue.proposals

@@ -346,7 +346,9 @@ def _ignores_stalled_disk(context: RunContext, node: SimulatedNode) -> bool:
     return (
         len(conf.voters) > 2
         and not (
-            conf.voters_outgoing or runtime.state.is_quitting or runtime.automatic_transfer.attempts
+            conf.voters_outgoing
+            or runtime.state.stop.is_quitting
+            or runtime.parts.health.automatic_transfer.attempts
         )
         and health.is_degraded(node.id, ProblemKind.DISK)
         and others.isdisjoint(runtime.context.activity.stopping)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftify.errors import InvariantViolation
-from raftify.node.apply.approvals import Action, Approvals, Command, Report, Stage
+from raftify.node.shared.approvals import Action, Approvals, Command, Report, Stage
 
 #: The terms of the entries from index 1 on.
 TERMS = (1, 1, 2, 2, 3, 3)

@@ -17,7 +17,7 @@ from raftify import (
     StateDiffers,
 )
 from raftify.monitoring.cluster_status import Observations
-from raftify.node.apply.applier import state_command
+from raftify.node.apply.log_entries import state_command
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.records import CompareStates
 from tests.support.simulation import FEW_HEARTBEATS, simulated, start_with
@@ -154,8 +154,9 @@ async def test_undos_replays_and_an_added_field_cause_no_alarm(cluster: Cluster)
         start_with(node, NextStore)
         await node.raft.ready()
     await asyncio.sleep(2)
-    states = [node.runtime.state for node in cluster.running()]
-    assert [(each.difference, each.own_difference) for each in states] == [(None, None)] * 3
+    nodes = [node.runtime for node in cluster.running()]
+    found = [(each.state.difference, each.parts.apply.digests.own_difference) for each in nodes]
+    assert found == [(None, None)] * 3
 
 
 class Unreadable(Store):

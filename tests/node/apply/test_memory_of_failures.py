@@ -100,6 +100,6 @@ async def test_a_refused_snapshot() -> None:
     async with node(machine := Failing()) as raft:
         await raft.propose(b"first")
         machine.failing, machine.error = "restore", UnsupportedSnapshot
-        assert not await raft._node._runner.restore(9, BytesIO())
+        assert not await raft._node.parts.apply.runner.restore(9, BytesIO())
         await asyncio.sleep(0)  # the callback that has woken this task still has the traceback
         assert not machine.alive

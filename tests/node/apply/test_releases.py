@@ -89,7 +89,9 @@ async def test_a_power_failure_around_the_switch(site: Site, style: str, seed: i
     await site.roll("declared", nodes[:2])
     await site.stop(nodes[2])
     site.start(nodes[2], "declared")
-    await site.cluster.until(lambda: any(node.runtime._releases._index for node in nodes))
+    await site.cluster.until(
+        lambda: any(node.runtime.parts.apply.releases._index for node in nodes)
+    )
     await asyncio.sleep(site.random.uniform(0, 0.012))
     victims = site.random.sample(nodes, site.random.randint(1, 3))
     for node in victims:

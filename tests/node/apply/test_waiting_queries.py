@@ -16,6 +16,7 @@ from raftify.node.apply.call_lock import CallLock
 from raftify.node.apply.machine_reads import MachineReads
 from raftify.node.apply.queries import machine_queries
 from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.shared.condition import StateCondition
 from tests.support.machines import Tally
 
 
@@ -57,7 +58,7 @@ async def queue_behind_apply(
 ) -> tuple[list[asyncio.Future[bytes]], list[asyncio.Task[None]]]:
     """Start a batch for each query during `apply`. Return their results and their tasks."""
     executors = Executors(worker, worker, worker)
-    runner = StateMachineRunner(machine, executors)
+    runner = StateMachineRunner(machine, executors, StateCondition())
     reads = MachineReads(runner, executors, on_changed=pytest.fail)
     answer = machine_queries(reads, BackgroundTasks(logging.getLogger("test")))
     applying = asyncio.create_task(runner.apply(1, [b"a"]))

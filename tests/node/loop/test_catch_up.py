@@ -99,7 +99,7 @@ async def test_a_snapshot_keeps_the_entries_after_one_that_is_being_sent(
     leader, late = await leader_and_late(cluster)
     cluster.network.set_link(leader.name, late.name, LinkConditions(delay=0.2))
     first = await leader.raft.admin.make_snapshot()
-    progress = leader.runtime._raw.raft.tracker.progress[late.id]
+    progress = leader.runtime.context.raw.raft.tracker.progress[late.id]
     await cluster.until(lambda: progress.pending_snapshot == first)
     await leader.raft.propose_many([ENTRY] * 50)
     assert await leader.raft.admin.make_snapshot() == first + 50

@@ -9,7 +9,7 @@ import pytest
 
 from raftify.core.types import Entry
 from raftify.errors import LogTemporarilyUnavailable
-from raftify.node.apply import applier
+from raftify.node.apply import entry_queue
 from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally
@@ -60,7 +60,7 @@ async def test_a_restarted_node_applies_entries_when_they_are_fetched(
     cluster: SimulatedCluster[Tally], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The core reads the committed entries first, and then the applier."""
-    monkeypatch.setattr(applier, "_MAX_QUEUED_ENTRIES", 0)
+    monkeypatch.setattr(entry_queue, "_MAX_QUEUED_ENTRIES", 0)
     node = cluster.nodes[1]
     for _ in range(5):
         await node.raft.propose(b"a")

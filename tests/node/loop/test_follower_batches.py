@@ -70,13 +70,13 @@ async def test_a_write_on_a_follower_does_not_wait_for_the_interval(cluster):
 @simulated(0)
 async def test_a_follower_responds_before_it_applies(cluster):
     leader, other = await start(cluster)
-    applier = other.runtime._applier
+    applier = other.runtime.parts.apply.applier
     allow = applier.apply_up_to
     was_writing = []
 
     def apply_up_to(index):
         if index > applier._target:
-            was_writing.append(bool(other.runtime._ready_loop._in_flight))
+            was_writing.append(bool(other.runtime.parts.loop.ready_loop._in_flight))
         allow(index)
 
     vars(applier)["apply_up_to"] = apply_up_to

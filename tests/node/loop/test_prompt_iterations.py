@@ -46,7 +46,10 @@ async def test_an_error_of_the_core_stops_only_its_node(
     await cluster.start(3)
     leader, broken = await cluster.leader(), await follower(cluster)
     with pytest.MonkeyPatch.context() as patch:
-        raw, original = broken.runtime._raw, getattr(type(broken.runtime._raw), method)
+        raw, original = (
+            broken.runtime.context.raw,
+            getattr(type(broken.runtime.context.raw), method),
+        )
         patch.setattr(
             type(raw), method, lambda self, *a: (fail if self is raw else original)(self, *a)
         )
@@ -128,7 +131,7 @@ async def test_an_eager_task_can_fail_before_its_owner_has_stored_it() -> None:
     """A `MemoryNetwork` refuses a call without a wait."""
     asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
     async with cluster_of(2) as cluster:
-        copies = cluster.nodes[2]._node._copies
+        copies = cluster.nodes[2]._node.parts.snapshots.copies
         cluster.memory.cut("n2:1", "n1:1")
         with pytest.raises(RaftifyError):
             await copies.copy_state(1, timeout=5)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftify.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, ProposalDropped
-from raftify.node.loop.proposals import EntryWaiters, ReadWaiters
+from raftify.node.loop.waiters import EntryWaiters, ReadWaiters
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import PlainTally
 from tests.support.simulation import simulated

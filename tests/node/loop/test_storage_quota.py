@@ -229,7 +229,7 @@ async def test_a_snapshot_cannot_be_finished_after_a_refused_write(
     cluster: SimulatedCluster,
 ) -> None:
     [node] = await start(cluster, SMALL)
-    sink = node.runtime.quota.create_snapshot_sink()
+    sink = node.runtime.parts.quota.create_snapshot_sink()
     with pytest.raises(StorageFull):
         sink.write(b"x" * SMALL)
     with pytest.raises(StorageError):

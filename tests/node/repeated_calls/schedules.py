@@ -132,7 +132,7 @@ async def snapshot_and_restart(cluster: Cluster) -> None:
 def slow_down_undos(cluster: Cluster) -> None:
     """Let each `restore` take 4 s, and let the nodes expect that."""
     for node in cluster.running():
-        node.machine.restore_seconds = node.runtime._runner.durations.restore = 4
+        node.machine.restore_seconds = node.runtime.parts.apply.runner.durations.restore = 4
 
 
 async def paused_successor(cluster: Cluster, leader: Node) -> tuple[Node, int]:

@@ -44,7 +44,7 @@ async def call_as_new_callers(leader: Node, first: int, count: int) -> list[byte
 
 def remembered_bytes(node: Node) -> int:
     """Return the size of the objects in which `node` remembers calls."""
-    objects: list[Any] = [node.runtime._calls]
+    objects: list[Any] = [node.runtime.parts.loop.calls]
     ids = set()
     for each in objects:
         for part in gc.get_referents(each):

@@ -106,13 +106,15 @@ async def warning_for(cluster: SimulatedCluster, node: SimulatedNode, name: str)
     """Wait for the warning about the method `name`, and return it."""
 
     def found() -> list[Problem]:
-        return [each for each in node.runtime.state.problems if each.name == name]
+        return [each for each in node.runtime.parts.health.monitor.problems if each.name == name]
 
     await cluster.until(lambda: bool(found()), timeout=10)
     (problem,) = found()
     assert (problem.kind, problem.is_warning) == (ProblemKind.METHOD, True)
     # That kind would make `status` and `can-stop` treat the node as blocked.
-    assert ProblemKind.STATE_MACHINE not in [each.kind for each in node.runtime.state.problems]
+    assert ProblemKind.STATE_MACHINE not in [
+        each.kind for each in node.runtime.parts.health.monitor.problems
+    ]
     assert name in problem.text
     assert name in [each.name for each in node.raft.admin.inspect().problems]
     return problem

@@ -8,6 +8,7 @@ import pytest
 
 from raftify.core.types import ConfState
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
+from raftify.node.shared.start_stop import NodeSetup
 from raftify.node.shared.state import NodeState
 from raftify.peers import Membership, Peer
 from raftify.storage.interface import StoreIdentity
@@ -16,7 +17,7 @@ from raftify.wire.report import RunningState
 
 
 def make_state() -> NodeState:
-    state = NodeState(StoreIdentity("c", 1, "own"), "n1:1", Membership())
+    state = NodeState(StoreIdentity("c", 1, "own"), NodeSetup("n1:1"), Membership())
     state.running = RunningState.RUNNING
     return state
 
@@ -103,5 +104,5 @@ def test_a_voter_that_is_being_added_or_removed_has_not_joined(
     joint = ConfState((1, 4), voters_outgoing=(1, 2, 3), learners_next=(3,), auto_leave=True)
     peers = {i: Peer(i, f"n{i}:1") for i in (1, 2, 3, 4)}
     membership = Membership(conf_state=joint, peers=peers)
-    state = NodeState(StoreIdentity("c", node_id, "own"), f"n{node_id}:1", membership)
+    state = NodeState(StoreIdentity("c", node_id, "own"), NodeSetup(f"n{node_id}:1"), membership)
     assert state.has_joined() is has_joined

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftify.node.snapshots.manager import AppliedSizes
+from raftify.node.snapshots.compaction import AppliedSizes
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 

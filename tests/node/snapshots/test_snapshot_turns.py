@@ -13,7 +13,7 @@ async def test_a_member_loses_its_turn_when_it_needs_the_leaders_snapshot(
     """Otherwise it would wait for a snapshot that waits for its turn."""
     leader = await cluster.leader()
     holder, other = (node.id for node in cluster.running() if node is not leader)
-    turns, process = leader.runtime._turns, leader.process
+    turns, process = leader.runtime.parts.snapshots.turns, leader.process
     assert process is not None
 
     def is_granted(node_id: int) -> bool:

@@ -162,7 +162,7 @@ class ServingCheck(Actor):
 
 def has_paused_for_its_release(node):
     """Return True if an older release cannot continue. The last one has the code for all data."""
-    return not node.machine.is_last_release and bool(node.runtime._runner.condition.pause)
+    return not node.machine.is_last_release and bool(node.runtime.state.condition.pause)
 
 
 class Drill(Actor):

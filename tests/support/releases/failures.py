@@ -35,7 +35,7 @@ async def fail(site: Site, caller: Any = None) -> None:
 
 
 def failed_index(node: Node) -> int:
-    return min(node.runtime._runner.condition.approvals.failures, default=0)
+    return min(node.runtime.state.condition.approvals.failures, default=0)
 
 
 async def apply_a_bad_call(site: Site) -> None:

@@ -159,7 +159,7 @@ class Site:
         return [node.runtime.state.cluster_release.version for node in self.cluster.running()]
 
     def problems(self, kind: ProblemKind) -> list[Problem]:
-        reports = (node.runtime.state.problems for node in self.cluster.running())
+        reports = (node.runtime.parts.health.monitor.problems for node in self.cluster.running())
         return [problem for problems in reports for problem in problems if problem.kind is kind]
 
     def alarms(self) -> list[Problem]:

@@ -6,18 +6,26 @@
   `Approvals` has these failures.
 - The `Phase` says what the state contains. It is independent of these two, because a node can pause
   in the middle of an undo.
+
+| Phase | Without a pause | With a pause |
+|---|---|---|
+| INTACT | the usual case | the next entry or snapshot needs other code |
+| CHANGING | `apply`, `migrate` or `restore` runs | a `restore` runs, and ends the pause |
+| DIRTY | the undo restores a snapshot | that restore has failed, or has no usable snapshot |
+| REPLAYING | the undo applies the log again | an entry of the replay needs other code |
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import takewhile
 from typing import Final, NamedTuple
 
 from raftify.errors import InvariantViolation, NodeStopped
-from raftify.node.apply.approvals import Approvals
+from raftify.node.shared.approvals import Approvals
 
 #: Begins the advice of a pause that `StateCopies` may end.
 UNLESS_COPIED: Final = "Unless it copies the state of the leader within a minute"
@@ -48,6 +56,24 @@ _TRANSITIONS: Final = {
 }
 
 
+@dataclass(frozen=True, slots=True)
+class Pause:
+    """Why a node applies no entries. Its text follows the node's name, and is only for people."""
+
+    #: It begins with a verb.
+    problem: str
+    #: A sentence with the next step.
+    advice: str
+    #: The exception of `decode`. Its text can quote the entry, so only the log shows it.
+    cause: BaseException | None = None
+
+    def __str__(self) -> str:
+        return (
+            f"{self.problem}, and applies no further entry. It still stores the log and votes. "
+            f"{self.advice}"
+        )
+
+
 class RejectedEntry(NamedTuple):
     """The index of a rejected entry, the index of its `RejectFailed`, and its result."""
 
@@ -60,32 +86,34 @@ class StateCondition:
     """The condition of one node's state. It does no I/O, and any thread can read it."""
 
     def __init__(self) -> None:
-        #: Describes a pause that the runner or the applier has begun. It begins with a verb.
-        self.pause = ""
-        #: The exception of `decode`. Its text can quote the entry, so only the log shows it.
-        self.pause_cause: BaseException | None = None
+        # Only the methods of this class change these. The applier and its runner call them.
         self.phase = Phase.INTACT
+        self.pause: Pause | None = None
+        #: No caller may get a remembered result of an entry up to this index. This process has not
+        #: applied the entry, or has applied it to a state that was replaced since.
+        self.last_void_result = 0
+
         self.approvals = Approvals()
+
+        # `FailedEntries` owns these.
         #: Like `pause`, for a failed entry that counts, or has had no quick decision.
-        self.undecided = ""
+        self.undecided: Pause | None = None
         #: The time of the event loop at the last failure.
         self.failure_time = 0.0
         #: The committed rejections by the index of their entry, in the order of the log.
         self.rejected: dict[int, RejectedEntry] = {}
-        #: No caller may get a remembered result of an entry up to this index. This process has not
-        #: applied the entry, or has applied it to a state that was replaced since.
-        self.last_void_result = 0
-        #: An undo has given another digest. The latest snapshot and the log must stay, then.
+
+        #: From `DigestCheck`: an undo has given another digest. The latest snapshot and the log
+        #: must stay, then.
         self.has_lost_data = False
-        #: The last `state_corruption` for which this process has begun an undo.
-        self.last_corruption = ""
+
         self._undo_ended = asyncio.Event()
         self._is_closed = False
 
     @property
-    def hindrance(self) -> str:
-        """Why this node applies no entries, beginning with a verb, or ""."""
-        return self.pause or (self.undecided if self.approvals.failures else "")
+    def hindrance(self) -> Pause | None:
+        """Why this node applies no entries, or None."""
+        return self.pause or (self.undecided if self.approvals.failures else None)
 
     @property
     def is_undoing(self) -> bool:
@@ -114,9 +142,18 @@ class StateCondition:
             raise NodeStopped("the state machine was stopped in the middle of an entry")
 
     def begin_pause(self, problem: str, advice: str, cause: BaseException | None = None) -> None:
-        """Record a pause. `problem` begins with a verb, and `advice` is a sentence."""
-        self.pause_cause = cause
-        self.pause = describe_pause(problem, advice)
+        self.pause = Pause(problem, advice, cause)
+
+    def end_pause(self) -> None:
+        self.pause = None
+
+    def void_results(self, index: int) -> None:
+        """Let no caller get a remembered result of an entry up to `index`."""
+        self.last_void_result = max(self.last_void_result, index)
+
+    def on_state_loaded(self, index: int) -> None:
+        """Record that a new state has the entries up to `index`, and none of their results."""
+        self.last_void_result = index
 
     # -- failed entries ---------------------------------------------------------------------
 
@@ -153,7 +190,3 @@ class StateCondition:
         """Release the reads that wait for an undo, because the node stops."""
         self._is_closed = True
         self._undo_ended.set()
-
-
-def describe_pause(problem: str, advice: str) -> str:
-    return f"{problem}, and applies no further entry. It still stores the log and votes. {advice}"

@@ -1,0 +1,51 @@
+"""ApplyParts: creates the parts of this folder."""
+
+from __future__ import annotations
+
+from raftify.node.apply.applier import Applier, ApplierEvents
+from raftify.node.apply.approval_exchange import ApprovalExchange
+from raftify.node.apply.approval_notes import ApprovalNotes
+from raftify.node.apply.digest_check import DigestCheck
+from raftify.node.apply.failed_entries import FailedEntries
+from raftify.node.apply.hand_over import HandOver
+from raftify.node.apply.machine_reads import MachineReads
+from raftify.node.apply.mixed_releases import MixedReleases
+from raftify.node.apply.releases import Releases
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.apply.snapshot_calls import SnapshotCalls
+from raftify.node.leader.transfer import LeaderTransfer
+from raftify.node.shared.clock import ClusterClock
+from raftify.node.shared.context import NodeContext
+from raftify.state_machine import AbstractStateMachine
+
+
+class ApplyParts:
+    """Each part uses only the earlier ones. The applier reaches later ones through `events`."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        state_machine: AbstractStateMachine,
+        clock: ClusterClock,
+        transfer: LeaderTransfer,
+        events: ApplierEvents,
+    ) -> None:
+        state = context.state
+        executors = context.executors
+        self.runner = StateMachineRunner(state_machine, executors, state.condition)
+        # A new cluster begins with this release. Otherwise a snapshot replaces it.
+        self.runner.use_release(state.release)
+        self.snapshot_calls = SnapshotCalls(self.runner, executors.writer)
+        self.applier = Applier(
+            state, context.storage, self.runner, events, context.logger, context.latencies
+        )
+        self.reads = MachineReads(self.runner, executors, self.applier.on_changed_by_read, clock)
+        self.digests = DigestCheck(context, self.runner, self.reads)
+        self.releases = Releases(context, clock)
+        self.mixed_releases = MixedReleases(context)
+        self.notes = ApprovalNotes(context, self.applier)
+        self.exchange = ApprovalExchange(context, self.applier, self.notes, self.mixed_releases)
+        self.hand_over = HandOver(context, transfer)
+        self.failed_entries = FailedEntries(
+            context, self.applier, self.releases, self.mixed_releases, self.hand_over
+        )
