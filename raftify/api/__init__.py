@@ -3,7 +3,9 @@
 The exported names are the classes that `Raft` and the client return. A program does not create
 their objects, and imports them only for type hints.
 
-raft.py              `Raft`
+raft.py              `Raft`, with `bootstrap`, `open`, `request_id` and `join_cluster`
+calls.py             its proposals and reads
+lifetime.py          its start and its stop
 admin.py             `NodeAdmin`: the rare calls of `raft.admin`
 arguments.py         checks the arguments of a start, and creates the settings and the transport
 creation.py          opens the storage, and creates the node

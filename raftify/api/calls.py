@@ -1,0 +1,424 @@
+"""NodeCalls: the proposals and the reads of `Raft`."""
+
+from __future__ import annotations
+
+from collections.abc import (
+    Awaitable,
+    Callable,
+    Iterator,
+    Mapping,
+    MappingView,
+    Sequence,
+)
+from functools import cached_property, partial
+from typing import Any, Generic, Literal, TypeVar, overload
+
+from raftify.api.arguments import (
+    check_term,
+)
+from raftify.api.monitor import NodeMonitor
+from raftify.client.session import Session
+from raftify.client.waits import RepeatedQuery, read_until
+from raftify.entries.base import Result
+from raftify.entries.outcomes import for_caller
+from raftify.entries.payloads import decode_results, only_results, payload
+from raftify.entries.typed import decode_result, decoded
+from raftify.errors import (
+    ConfigError,
+    LocalApplyPending,
+    QueryFailed,
+    RaftifyError,
+)
+from raftify.errors.arguments import as_list, check_bool, check_int, seconds
+from raftify.server.raft_node import RaftNode
+from raftify.state_machine import AbstractLogEntry, Machine_co
+from raftify.wire.raft_service_pb2 import ProposeArgs
+
+T = TypeVar("T")
+
+
+class NodeCalls(Generic[Machine_co]):
+    """The calls of `Raft` that reach the state machine. The first one creates the node."""
+
+    #: The default of `term` in proposals. Only the copy that a leader task gets has one.
+    _term: int | None = None
+
+    def __init__(self, create: Callable[[], RaftNode[Machine_co]], monitor: NodeMonitor) -> None:
+        self._create = create
+        self._monitor = monitor
+
+    @cached_property
+    def _node(self) -> RaftNode[Machine_co]:
+        """The node. After `open`, the first use creates it.
+
+        A web server can import a module twice, or fork after the import. So a `Raft` in a global
+        variable must not lock its directory yet.
+        """
+        try:
+            node = self._create()
+        except RaftifyError:
+            self._monitor.has_failed_to_start = True
+            raise
+        self._monitor.follow(NodeMonitor(self._monitor.address, node.config, node))
+        return node
+
+    @overload
+    async def propose(
+        self,
+        data: bytes | ProposeArgs,
+        *,
+        timeout: float | None = None,
+        term: int | None = None,
+        wait_for_apply: bool = True,
+    ) -> bytes: ...
+    @overload
+    async def propose(
+        self,
+        data: AbstractLogEntry[Result],
+        *,
+        timeout: float | None = None,
+        term: int | None = None,
+        wait_for_apply: bool = True,
+    ) -> Result: ...
+    async def propose(
+        self,
+        data: bytes | AbstractLogEntry[Any] | ProposeArgs,
+        *,
+        timeout: float | None = None,
+        term: int | None = None,
+        wait_for_apply: bool = True,
+    ) -> Any:
+        """Replicate one entry; return the result of the state machine's `apply`.
+
+        The result has the type that the class of the entry declares. For bytes, it is bytes.
+        A follower forwards the entry to the leader, and waits until its own state machine has
+        applied it, too. Without a leader, the call waits for one.
+
+        After a failure of the leader or a lost response, the call repeats the entry until its
+        timeout, and `apply` receives it once. The proposals of this node take effect in the order
+        of their start, or fail.
+
+        Args:
+            timeout: seconds; by default `Config.proposal_timeout`.
+            wait_for_apply: False returns as soon as the leader has applied the entry.
+            term: append the entry only if this node leads in this term. Use it for work that
+                depends on leadership (see `on_leader_change`): a deposed leader gets NotLeader.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            NotLeader, LeaderTransferring, ProposalDropped: only with `term`. This node does not
+                lead in it, or transfers its leadership. Nothing was appended.
+            NoLeader: no leader accepted the entry within `timeout`. Nothing was appended.
+            RejectEntry: `apply` rejected the entry.
+            ApplyFailed: `apply` raised another exception. The entry has no effect.
+            UnsupportedCommand: a member's `entry_type` cannot decode it. Nothing was appended.
+            ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
+            ResultLost: `apply` has received the entry, but its result is lost.
+            OutcomeUnknown, DeadlineExceeded: the entry takes effect once or never. If a stop has
+                interrupted the call, the `__cause__` is NodeStopped.
+            LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
+            NodeStopped: this node is not running. Nothing was appended.
+        """
+        # Optimized: on the leader, this is the only coroutine of a call, and it has no closure.
+        if type(data) is bytes:
+            wanted, entry = data, None
+        else:
+            wanted, entry = self._encoders.get(type(data), _without_copy)(data)
+        node = self._node
+        if wait_for_apply is not True:
+            check_bool("wait_for_apply", wait_for_apply)
+        default = node.config.proposal_timeout
+        timeout = default if timeout is None else seconds(timeout, default)
+        loop = node.state.check_loop()
+        calls = node.context.latencies.write
+        start = calls.sample(loop.time()) if calls.is_on else None  # `Calls.measure` is slower
+        proposals = node.proposals
+        call = response = None
+        try:
+            term = self._term if term is None else term
+            wanted_term = 0 if term is None else proposals.own_term(check_term(term))
+            call = proposals.begin(wanted, entry, loop, timeout, wanted_term)
+            if call.attempt is not None:
+                try:  # noqa: SIM105 - `suppress` is slower
+                    response = await call.attempt
+                except RaftifyError:
+                    pass
+            if response is None:
+                await proposals.complete([call], wait_for_apply=wait_for_apply)
+                response = call.result()
+            elif call.leader is not node.api and wait_for_apply:
+                await proposals.wait_for_own_apply(call, response)
+        except BaseException as error:
+            calls.count(error)
+            if isinstance(error, LocalApplyPending):
+                error.result = decode_result(data, error.result)
+            raise
+        finally:
+            if call is not None:
+                proposals.end(call)
+            if start is not None:
+                calls.observe(loop.time() - start)
+        return decode_result(data, response) if isinstance(data, AbstractLogEntry) else response
+
+    @cached_property
+    def _encoders(self) -> Mapping[type, Callable[[Any], tuple[bytes, object]]]:
+        """See `EntryClasses.encoders`."""
+        classes = self._node.state.setup.entry_classes
+        return classes.encoders if classes else {}
+
+    @overload
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry[Result]],
+        *,
+        timeout: float | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[Result]: ...
+    @overload
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry[Result]],
+        *,
+        timeout: float | None = None,
+        return_exceptions: bool,
+    ) -> list[Result | RaftifyError]: ...
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry[Result]],
+        *,
+        timeout: float | None = None,
+        return_exceptions: bool = False,
+    ) -> list[Any]:
+        """Replicate many entries; return the result of each, in the order of `data`.
+
+        Each entry is exactly-once, as in `propose`, and they take effect in this order. An entry
+        that is invalid, or that `apply` rejects, fails alone. After any other failure, such as
+        QuotaExceeded, no later entry takes effect without the failed one. If the call is cancelled,
+        the first entries may still take effect.
+
+        Args:
+            return_exceptions: return the error of a failed entry in the place of its result.
+
+        Raises:
+            TypeError: an element is neither bytes nor an entry. Nothing was proposed.
+            RaftifyError: an error of `propose`, if all entries have failed with its class.
+            OutcomeUnknown: other failures. The entries are no transaction, so some of them can
+                have taken effect. The first error is the `__cause__`.
+        """
+        requests = as_list("data", data)
+        wanted = [self._encoders.get(type(each), _without_copy)(each) for each in requests]
+        check_bool("return_exceptions", return_exceptions)
+        timeout = seconds(timeout, self._node.config.proposal_timeout)
+        proposing = self._node.proposals.propose_many(wanted, timeout, self._term)
+        results = await self._node.context.latencies.write.measure_many(proposing)
+        decode_results(requests, results)
+        return results if return_exceptions else only_results(results)
+
+    def session(self) -> Session:
+        """Return an object whose `propose` is the same call as this node's."""
+        return Session(self.propose)
+
+    @overload
+    async def query(
+        self, data: bytes, *, stale: bool = False, timeout: float | None = None
+    ) -> bytes: ...
+    @overload
+    async def query(
+        self, data: AbstractLogEntry[Result], *, stale: bool = False, timeout: float | None = None
+    ) -> Result: ...
+    async def query(
+        self,
+        data: bytes | AbstractLogEntry[Any],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> Any:
+        """Return the response of this node's state machine to a query, without a log entry.
+
+        The read is linearizable on every node: it sees all writes that were acknowledged before the
+        call (thesis section 6.4). Concurrent reads share one request to the leader. Cancelling
+        the call interrupts the state machine's `query` only if that is a coroutine function. A
+        follower whose state differs from the leader's forwards the query.
+
+        Args:
+            stale: answer from the local state, which may be old. It needs no leader, unless this
+                node has never had data: the call then waits for the data, or raises NoLeader.
+
+        Raises:
+            TypeError: `data` is neither bytes nor an object of `query_type`.
+            QueryFailed: the state machine has no `query`, or `query` raised an exception. The node
+                continues.
+            NoLeader, DeadlineExceeded: no response within `timeout` seconds.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
+        """
+        node = self._node
+        question = payload(data, "a query")
+        if isinstance(data, AbstractLogEntry):
+            return await decoded(data, self.query(question, stale=stale, timeout=timeout))
+        timeout = seconds(timeout, node.config.proposal_timeout)
+        reads = node.reads.stale if check_bool("stale", stale) else node.reads.linearizable
+        try:
+            response: bytes = await reads.read(question, timeout)
+        except QueryFailed as error:
+            for_caller(error)
+            raise
+        return response
+
+    @overload
+    async def read(
+        self,
+        function: Callable[[Machine_co], Awaitable[T]],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> T: ...
+    @overload
+    async def read(
+        self,
+        function: Callable[[Machine_co], T],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> T: ...
+    async def read(
+        self,
+        function: Callable[[Machine_co], object],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> object:
+        """Return `function(state_machine)`. The read is linearizable, unless it is `stale`.
+
+            value = await raft.read(lambda store: store.values.get("color"))
+
+        The function runs between two entries, where `apply` runs: on the state machine's thread if
+        `apply` is a plain `def`, and otherwise on the event loop. So a slow read delays `apply`.
+        A timeout or a cancellation does not interrupt a plain function.
+
+        Args:
+            function: it must not change the state or call this node. It must return no view or
+                generator, because `apply` continues afterwards. For the same reason, the result is
+                copied for a `DataclassStateMachine`, and must be a copy otherwise. Its exceptions
+                reach the caller unchanged. It can be a coroutine function if `apply` is one.
+            stale: see `query`.
+            timeout: seconds; by default `Config.proposal_timeout`.
+
+        Raises:
+            TypeError: `function` is not callable.
+            ConfigError: `function` breaks one of these rules.
+            StateDiffers: the state of this follower differs from the leader's. Use a query.
+            NoLeader, DeadlineExceeded: no result within `timeout`.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
+            NodeStopped: this node stopped.
+        """
+        if not callable(function):
+            raise TypeError(f"expected a function of the state machine, not {function!r:.60}")
+        node = self._node
+        timeout = seconds(timeout, node.config.proposal_timeout)
+        result = await node.reads.read(function, timeout, stale=check_bool("stale", stale))
+        if isinstance(result, Iterator | MappingView):
+            raise ConfigError(
+                f"the function returned a {type(result).__name__}, which would read the state "
+                "while `apply` changes it: return a list"
+            )
+        return result
+
+    @overload
+    async def wait_for(
+        self,
+        data: bytes,
+        *,
+        until: Callable[[bytes], object] = bool,
+        timeout: float | None = None,
+    ) -> bytes: ...
+    @overload
+    async def wait_for(
+        self,
+        data: AbstractLogEntry[Result],
+        *,
+        until: Callable[[Result], object] = bool,
+        timeout: float | None = None,
+    ) -> Result: ...
+    @overload
+    async def wait_for(
+        self,
+        data: Callable[[Machine_co], Awaitable[T]],
+        *,
+        until: Callable[[T], object] = bool,
+        timeout: float | None = None,
+    ) -> T: ...
+    @overload
+    async def wait_for(
+        self,
+        data: Callable[[Machine_co], T],
+        *,
+        until: Callable[[T], object] = bool,
+        timeout: float | None = None,
+    ) -> T: ...
+    async def wait_for(
+        self,
+        data: bytes | AbstractLogEntry[Any] | Callable[[Machine_co], object],
+        *,
+        until: Callable[[Any], object] = bool,
+        timeout: float | None = None,
+    ) -> Any:
+        """Repeat a read until `until(result)` is true; return that result.
+
+            mails = await raft.wait_for(lambda shop: shop.outbox[:10])
+
+        `data` is a query as for `query`, or a function as for `read`. With a function, `until` also
+        runs where `apply` runs.
+
+        The result is linearizable, and the call continues at the next leader. It waits for a state,
+        and not for events: it can miss a state that ends soon. So keep events in the state, with a
+        number, and wait for those after the last number. The read can use `now`.
+
+        Args:
+            until: by default, each result is accepted that is not empty, None, 0 or False.
+            timeout: seconds. By default, there is no limit, but each read has its default timeout.
+
+        Raises:
+            DeadlineExceeded: there was no such result within `timeout`.
+            RaftifyError: an error of `query`. Without `timeout`, that is NoLeader in an outage.
+        """
+        waits = self._node.waits
+        if callable(data) and not isinstance(data, AbstractLogEntry | type):
+            read = partial(self.read, data, timeout=timeout)
+            wait = partial(waits.until_accepted, data, until)
+            return await read_until(read, until, wait, timeout)
+        query = RepeatedQuery(data, partial(self.query, timeout=timeout), waits.until_changed)
+        return await read_until(query.read, until, query.wait, timeout)
+
+    async def wait_for_version(self, version: int, *, timeout: float | None = None) -> int:
+        """Wait until `cluster_version` is at least `version`; return the version of the cluster.
+
+        `timeout` and the errors are those of `wait_for`.
+        """
+        check_int("version", version)
+        return await self.wait_for(
+            lambda machine: machine.cluster_version,
+            until=lambda found: found >= version,
+            timeout=timeout,
+        )
+
+    async def read_index(self, *, timeout: float | None = None) -> int:
+        """Wait until the local state machine has all writes that were acknowledged before the call.
+
+        `apply` continues after the call, possibly on another thread. So use `read` for the state.
+        Returns the log index that the state machine has reached. After a restart, the call waits
+        until the node has restored its snapshot and applied its log, so give it a longer `timeout`.
+        It also returns on a follower whose state differs from the leader's.
+
+        Raises:
+            NoLeader, DeadlineExceeded: not within `timeout` seconds.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
+        """
+        node = self._node
+        return await node.reads.linearizable.read_index(
+            seconds(timeout, node.config.proposal_timeout)
+        )
+
+
+def _without_copy(data: object) -> tuple[bytes, None]:
+    """Like a function of `EntryClasses.encoders`, for any other proposal."""
+    return data if type(data) is bytes else payload(data), None
