@@ -46,8 +46,8 @@ def check_native_threads() -> None:
     if uses_gevent():
         raise ConfigError(
             "a node cannot run in a process that gevent has patched, because each disk write would "
-            "stop it: run it in another process (`raftify-cli serve`), and use `blocking.Client` "
-            "here"
+            "stop it: run it in another process (`raftify-cli serve`), and use "
+            "`blocking.create_client` here"
         )
 
 
