@@ -81,7 +81,7 @@ async def _stacks(arguments: argparse.Namespace, address: str) -> list[str]:
 
 async def _collect(arguments: argparse.Namespace) -> dict[str, object]:
     """Ask all members, and return the content of the file."""
-    from raftify.monitoring.cluster_status import Observations  # noqa: PLC0415 - a slow import
+    from raftify.monitoring.observations import Observations  # noqa: PLC0415 - a slow import
 
     class Filtered(Observations):
         """Removes the user data from each report before the status can quote it."""

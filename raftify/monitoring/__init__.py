@@ -4,7 +4,12 @@ This code presents the reports of nodes. A node creates its report in `health/`.
 are the two functions that serve a report, and the types in a report.
 
 poller.py           asks all members for their reports
-cluster_status.py   derives the status of the cluster from the reports
+observations.py     keeps the responses, and finds the leader and the members that run
+cluster_status.py   the types of the status
+diagnosis.py        derives the status from the responses
+symptoms.py         lists the problems
+absences.py         explains why a member or the leader sends no report
+joins.py            says how far each join is
 links.py            combines the views that both ends have of a link
 causes.py           reduces the problems to one for each fault
 console.py          the web console; its page is in `static/`

@@ -1,7 +1,7 @@
 """Reduces the problems of a cluster to one for each fault. It does no I/O.
 
 One fault has many symptoms, and an operator who reads all of them looks in the wrong place.
-`cluster_status.py` finds the symptoms. The members know the causes, because they compare their
+`symptoms.py` finds the symptoms. The members know the causes, because they compare their
 disks, event loops, state machines and networks. A *degradation* says that one of these is much
 slower than on another member (`NodeReport.degraded`). `with_causes` adds the degradations to the
 problems, and removes the symptoms that they explain. The other problems remain.

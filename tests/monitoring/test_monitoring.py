@@ -38,6 +38,7 @@ from raftify.errors import (
     StateMachineError,
 )
 from raftify.monitoring import export_metrics, serve_http
+from raftify.monitoring.diagnosis import derive_status
 from raftify.monitoring.poller import ClusterPoller
 from raftify.transport.connection.authority import Authority
 from tests.support import certificates
@@ -307,7 +308,7 @@ async def test_the_status_names_the_expired_certificate_of_a_member(tmp_path: Pa
     members = {"peers": {1: {"address": "n:1"}, 2: {"address": address}}}
     poller.observations.seeds = [address, "n:1"]
     poller.observations.record("n:1", report(1, membership=members), 0)
-    (problem,) = poller.observations.status(0).problems
+    (problem,) = derive_status(poller.observations, 0).problems
     assert problem.text.startswith(f"{address} (node 2) has an expired certificate")
 
 

@@ -13,7 +13,8 @@ from rich.console import Console
 
 from raftify.cli.status import _reason_to_wait, _wait, show_status
 from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
-from raftify.monitoring.cluster_status import Observations
+from raftify.monitoring.diagnosis import ProblemStarts, derive_status
+from raftify.monitoring.observations import Observations
 from raftify.wire.report import NodeReport
 from tests.support.reports import MEMBERS, degraded, event, progress, report
 
@@ -47,7 +48,7 @@ def observe(*changed: NodeReport) -> Observations:
     ],
 )
 def test_problems_and_their_start(changed: NodeReport, kind: str, seconds: float | None) -> None:
-    status = observe(changed).status(0)
+    status = derive_status(observe(changed), 0)
     assert not status.healthy
     assert [(p.kind, p.seconds) for p in status.problems] == [(kind, seconds)]
 
@@ -56,7 +57,7 @@ def test_problems_and_their_start(changed: NodeReport, kind: str, seconds: float
 def test_a_contact_between_followers_is_not_a_start(contact: int, start: int | None) -> None:
     observed = observe(report(1, last_contact_seconds={2: contact}, events=[event("election", 60)]))
     observed.record("n:2", REFUSED, 0)
-    assert observed.status(0).problems[0].seconds == start
+    assert derive_status(observed, 0).problems[0].seconds == start
 
 
 @pytest.mark.parametrize(
@@ -64,21 +65,21 @@ def test_a_contact_between_followers_is_not_a_start(contact: int, start: int | N
     [report(1, problems=[event("silent member", 20) | {"node_id": 1}]), report(1, leader_id=2)],
 )
 def test_a_forged_report_does_not_cut_the_leader_off_from_itself(forged: NodeReport) -> None:
-    status = observe(forged).status(0)
+    status = derive_status(observe(forged), 0)
     assert (status.leader_id, status.problems) == (1, [])
 
 
 @pytest.mark.parametrize(("digest", "agree"), [("7-aa", True), ("7-bb", False), ("", False)])
 def test_members_that_differ_in_the_same_way_are_named(digest: str, agree: bool) -> None:
     observed = observe(report(2, differing_digest="7-aa"), report(3, differing_digest=digest))
-    assert [(p.kind, p.name) for p in observed.status(0).problems] == [
+    assert [(p.kind, p.name) for p in derive_status(observed, 0).problems] == [
         ("digest", "agreement")
     ] * agree
 
 
 def test_the_name_of_a_problem_is_a_short_printable_line() -> None:
     forged = event("program", 20) | {"name": "a\x1b[2J\n" + "b" * 2000}
-    (problem,) = observe(report(2, problems=[forged])).status(0).problems
+    (problem,) = derive_status(observe(report(2, problems=[forged])), 0).problems
     assert problem.name.isprintable()
     assert len(problem.name) <= 1000
 
@@ -88,7 +89,7 @@ def test_a_silent_leader_is_one_problem() -> None:
     observed.record("n:1", REFUSED, 0)
     (text,) = texts(observed)
     assert text.startswith("the leader n:1 (node 1) does not answer: start it")
-    assert observed.status(0).has_leader is None
+    assert derive_status(observed, 0).has_leader is None
 
 
 @pytest.mark.parametrize(("duration", "has_leader"), [(0.0, True), (0.5, None)])
@@ -97,7 +98,7 @@ def test_a_slow_report_does_not_revive_a_leader(duration: float, has_leader: boo
     observed.record("n:1", REFUSED, 1)
     observed.record("n:1", REFUSED, 1.2)
     observed.record("n:2", report(2, last_contact_seconds={1: 0.1}), 1.5, duration)
-    assert observed.status(1.5).has_leader is has_leader
+    assert derive_status(observed, 1.5).has_leader is has_leader
     assert observed.is_complete(1.5) == bool(has_leader)
 
 
@@ -106,7 +107,7 @@ def test_a_joint_configuration_has_no_leader_without_one_of_its_majorities() -> 
     for members, has_leader in ((MEMBERS, None), (joint, False)):
         observed = Observations(["n:3"])
         observed.record("n:3", report(3, leader_id=0, membership=members), 0)
-        assert observed.status(0).has_leader is has_leader
+        assert derive_status(observed, 0).has_leader is has_leader
 
 
 @pytest.mark.parametrize("kind", ["disk", "state machine"])
@@ -125,21 +126,24 @@ LINK = degraded("link", 1, other_id=3)
 
 def test_each_link_has_its_own_start() -> None:
     observed = observe(report(1, degraded=[LINK]))
-    assert [problem.seconds for problem in observed.status(0).problems] == [5]
+    starts = ProblemStarts()
+    assert [problem.seconds for problem in derive_status(observed, 0, starts).problems] == [5]
     links = [degraded("link", 1, other_id=2, seconds=2), LINK | {"seconds": 65}]
     observed.record("n:1", report(1, degraded=links), 60)
     for now in (60, 61):
-        assert [problem.seconds for problem in observed.status(now).problems] == [now - 58, now + 5]
+        problems = derive_status(observed, now, starts).problems
+        assert [problem.seconds for problem in problems] == [now - 58, now + 5]
 
 
 def test_each_address_of_another_cluster_has_its_own_start() -> None:
     observed = Observations(["n:1", "n:2", "n:3", "x:1", "y:1"])
     for i in (1, 2, 3):
         observed.record(f"n:{i}", report(i), 0)
-    observed.status(0)
+    starts = ProblemStarts()
+    derive_status(observed, 0, starts)
     for now, address in ((10, "x:1"), (30, "y:1")):
         observed.record(address, report(1, cluster_fingerprint="b"), now)
-        problems = observed.status(now).problems
+        problems = derive_status(observed, now, starts).problems
     assert [(p.kind, p.seconds) for p in problems] == [("other cluster", 20), ("other cluster", 0)]
 
 
@@ -177,7 +181,7 @@ def test_a_cause_replaces_only_its_consequences(
 ) -> None:
     observed = observe(report(1, degraded=views[:1]), report(2, degraded=views))
     observed.record("n:3", REFUSED if changes is None else report(3, **changes), 0)
-    assert [(p.kind, p.node_id) for p in observed.status(0).problems] == expected
+    assert [(p.kind, p.node_id) for p in derive_status(observed, 0).problems] == expected
 
 
 @pytest.mark.parametrize(("is_active", "kind"), [(True, "unreachable"), (False, "no contact")])
@@ -185,7 +189,7 @@ def test_a_member_that_answers_heartbeats_receives_messages(is_active: bool, kin
     observed, peers = observe(), progress(3, recent_active=is_active)
     observed.record("n:3", REFUSED, 0)
     observed.record("n:1", report(1, peers=peers, probing_seconds=60, last_probe_seconds={3: 0}), 1)
-    assert [problem.kind for problem in observed.status(1).problems] == [kind]
+    assert [problem.kind for problem in derive_status(observed, 1).problems] == [kind]
 
 
 def test_a_member_knows_best_why_its_state_machine_waits() -> None:
@@ -197,7 +201,7 @@ def test_a_member_knows_best_why_its_state_machine_waits() -> None:
 def test_the_problems_of_a_program_do_not_count_as_those_of_the_node() -> None:
     own = [event("program", 20, name, name=name) for name in ("disk", "behind")]
     observed = observe(report(2, applied=3, problems=own))
-    found = [(problem.kind, problem.name) for problem in observed.status(0).problems]
+    found = [(problem.kind, problem.name) for problem in derive_status(observed, 0).problems]
     assert found == [("program", "disk"), ("program", "behind"), ("behind", "")]
 
 
@@ -208,7 +212,7 @@ def test_a_wrong_secret_is_named_once() -> None:
     assert texts(observed) == [
         "the secret or the certificates do not match: n:2 has another secret"
     ]
-    assert observed.status(0).has_leader is None
+    assert derive_status(observed, 0).has_leader is None
 
 
 def test_names_come_first_in_one_table_of_80_columns() -> None:
@@ -218,7 +222,7 @@ def test_names_come_first_in_one_table_of_80_columns() -> None:
         "applied": 10**9, "committed": 10**9, "version": "1.2.3", "log_bytes": 10**9,
         "snapshot_age_seconds": 6000, "certificate_days_left": 365, "last_contact_seconds": {2: 0},
     }  # fmt: skip
-    status = observe(*(report(i, **values) for i in (1, 2, 3))).status(0)
+    status = derive_status(observe(*(report(i, **values) for i in (1, 2, 3))), 0)
     show_status(Console(file=(out := io.StringIO()), width=200), status)
     lines = [line for line in out.getvalue().splitlines() if line.strip(" ─")]
     assert max(map(len, lines)) <= 80
@@ -230,7 +234,7 @@ def test_names_come_first_in_one_table_of_80_columns() -> None:
 
 @pytest.mark.parametrize("has_digest", [True, False])
 def test_a_missing_digest_is_shown_but_is_no_problem(has_digest: bool) -> None:
-    status = observe(report(2, has_digest=has_digest)).status(0)
+    status = derive_status(observe(report(2, has_digest=has_digest)), 0)
     show_status(Console(file=(output := io.StringIO())), status)
     assert (status.healthy, status.problems) == (True, [])
     assert ("no `digest`" in output.getvalue()) != has_digest
@@ -238,7 +242,7 @@ def test_a_missing_digest_is_shown_but_is_no_problem(has_digest: bool) -> None:
 
 def test_warnings_are_healthy() -> None:
     problems = [event("event loop", 3), event("program", 3, is_warning=True)]
-    status = observe(report(2, problems=problems, certificate_days_left=3)).status(0)
+    status = derive_status(observe(report(2, problems=problems, certificate_days_left=3)), 0)
     assert (status.healthy, len(status.problems)) == (True, 3)
     assert all("n:2 (node 2)" in problem.text for problem in status.problems)
 
@@ -253,7 +257,7 @@ def test_warnings_are_healthy() -> None:
     ],
 )
 def test_the_weakest_protection_is_shown(first: str, second: str, shown: str) -> None:
-    status = observe(report(1, security=first), report(2, security=second)).status(0)
+    status = derive_status(observe(report(1, security=first), report(2, security=second)), 0)
     show_status(Console(file=(output := io.StringIO())), status)
     assert (status.healthy, status.security) == (True, second)
     assert output.getvalue().splitlines()[1].startswith(shown)
@@ -267,15 +271,18 @@ def test_a_slow_seed_can_belong_to_another_cluster() -> None:
     assert not observed.is_complete(0)
     observed.record("other:1", report(1, cluster_fingerprint="b"), 0)
     assert observed.is_complete(0)
-    assert [problem.kind for problem in observed.status(0).problems] == ["other cluster"]
+    assert [problem.kind for problem in derive_status(observed, 0).problems] == ["other cluster"]
 
 
 def test_a_member_has_one_second_to_apply_an_entry() -> None:
     assert not observe(report(2, applied=8)).is_complete(0.5)
     observed = observe()
+    starts = ProblemStarts()
     for now, ages in ((5, []), (5.9, []), (6, [0, 0]), (8, [2, 2])):
         observed.record("n:1", report(1, committed=5000, applied=5000), now)
-        assert [problem.seconds for problem in observed.status(now).problems] == ages
+        assert [
+            problem.seconds for problem in derive_status(observed, now, starts).problems
+        ] == ages
 
 
 def test_the_table_has_no_escapes_and_cuts_no_number() -> None:
@@ -283,7 +290,7 @@ def test_the_table_has_no_escapes_and_cuts_no_number() -> None:
     changed = report(2, version=evil, problems=[event("x", 1, evil)], applied=10**15)
     observed = observe(changed)
     observed.record("n:3", PeerUnreachable(evil), 0)
-    show_status(Console(file=out, width=40), observed.status(0))
+    show_status(Console(file=out, width=40), derive_status(observed, 0))
     assert "\x1b" not in out.getvalue()
     assert "\nhealthy" not in out.getvalue()
     assert str(10**15) in out.getvalue()
@@ -292,7 +299,7 @@ def test_the_table_has_no_escapes_and_cuts_no_number() -> None:
 @pytest.mark.parametrize(("width", "tables"), [(60, 2), (80, 1)])
 def test_the_table_fits_the_terminal(width: int, tables: int) -> None:
     status, out = (
-        observe(report(2, applied=10**9, certificate_days_left=99)).status(0),
+        derive_status(observe(report(2, applied=10**9, certificate_days_left=99)), 0),
         io.StringIO(),
     )
     status.members[0].address = address = "raftify-0.raftify.default.svc:7171"
@@ -317,7 +324,7 @@ def test_most_seeds_and_then_the_first_one_select_the_cluster(seeds: str, member
         observed = Observations(seeds.split())
         for address in order:
             observed.record(address, results.get(address, REFUSED), 0)
-        status = observed.status(0)
+        status = derive_status(observed, 0)
         assert (len(status.members), status.problems[-1].kind) == (members, "other cluster")
 
 
@@ -343,7 +350,7 @@ def test_a_member_that_was_recovered_by_mistake_is_one_problem(seed: str) -> Non
 
 
 def texts(observed: Observations) -> list[str]:
-    return [problem.text for problem in observed.status(0).problems]
+    return [problem.text for problem in derive_status(observed, 0).problems]
 
 
 def test_the_status_says_what_the_nodes_wait_for() -> None:
@@ -381,7 +388,7 @@ def test_an_old_vote_is_not_shown_as_the_last_contact(contact: int, shown: int |
     observed = observe(report(3, **alone))
     for address in ("n:1", "n:2"):
         observed.record(address, REFUSED, 0)
-    assert observed.status(0).members[1].last_contact_seconds == shown
+    assert derive_status(observed, 0).members[1].last_contact_seconds == shown
 
 
 @pytest.mark.parametrize(("days", "text"), [(3, "3.0 days"), (0.5, "12.0 hours"), (0.01, "14 min")])
@@ -402,7 +409,7 @@ def test_a_join_waits_for_the_snapshot_of_the_leader(
         follower_snapshot_seconds=seconds,
         has_last_snapshot_failed=has_failed,
     )
-    status = observe(leader, report(3, applied=0, progress_seconds=60)).status(0)
+    status = derive_status(observe(leader, report(3, applied=0, progress_seconds=60)), 0)
     assert status.healthy is is_healthy
     assert ("join" in dict(status.further_lines())) == is_healthy
     reason = _reason_to_wait(status)
@@ -412,21 +419,21 @@ def test_a_join_waits_for_the_snapshot_of_the_leader(
 
 def test_a_joining_node_that_has_stopped_can_be_removed() -> None:
     observed = observe(report(1, membership=JOINING | {"index": 2}))
-    assert observed.status(0).healthy
+    assert derive_status(observed, 0).healthy
     observed.record("n:3", REFUSED, 0)
-    assert "member remove ADDR -- 3" in observed.status(0).problems[-1].text
+    assert "member remove ADDR -- 3" in derive_status(observed, 0).problems[-1].text
 
 
 def test_without_a_running_member_the_status_shows_the_errors() -> None:
     observed = Observations(["n:1"])
     observed.record("n:1", REFUSED, 0)
     output = io.StringIO()
-    show_status(Console(file=output), observed.status(0))
+    show_status(Console(file=output), derive_status(observed, 0))
     assert output.getvalue() == "problem: no member answers this machine: n:1: refused\n"
 
 
 def poller_of(*observations: Observations) -> Mock:
-    statuses = [observed.status(0) for observed in observations]
+    statuses = [derive_status(observed, 0) for observed in observations]
     return Mock(status=AsyncMock(side_effect=statuses), observations=observations[0])
 
 
@@ -434,7 +441,7 @@ async def test_a_wait_does_not_end_with_reports_of_different_moments() -> None:
     def at(*indexes: int) -> Observations:
         return observe(*(report(i, applied=n, committed=n) for i, n in enumerate(indexes, 1)))
 
-    assert at(20, 27, 27).status(0).healthy
+    assert derive_status(at(20, 27, 27), 0).healthy
     # The later commits must not prolong the wait, or it would never end under load.
     poller = poller_of(at(20, 27, 27), at(27, 30, 30), at(30, 30, 30))
     status = await _wait(poller, math.inf)
@@ -455,7 +462,7 @@ def test_a_rollout_is_complete_when_all_members_answer_with_one_hash(
 ) -> None:
     observed = observe(*(report(i, entry_classes_hash="new1") for i in (1, 2)))
     observed.record("n:3", report(3, entry_classes_hash=last) if last else REFUSED, 0)
-    status = observed.status(0)
+    status = derive_status(observed, 0)
     assert ("1/new1" in dict(status.further_lines())["release"]) == is_complete
     output = io.StringIO()
     show_status(Console(file=output), status)
@@ -466,6 +473,7 @@ def test_a_rollout_is_complete_when_all_members_answer_with_one_hash(
 
 def test_the_status_has_the_version_of_the_cluster_and_of_each_member() -> None:
     paused = report(3, machine_version=1, cluster_version=1)
-    status = observe(*(report(i, machine_version=3, cluster_version=2) for i in (1, 2)), paused)
-    assert status.status(0).cluster_version == 2
-    assert [member.release() for member in status.status(0).members] == ["3", "3", "1"]
+    upgraded = (report(i, machine_version=3, cluster_version=2) for i in (1, 2))
+    status = derive_status(observe(*upgraded, paused), 0)
+    assert status.cluster_version == 2
+    assert [member.release() for member in status.members] == ["3", "3", "1"]

@@ -14,7 +14,8 @@ from rich.console import Console
 from raftify.cli.describe import show_metrics, show_node
 from raftify.cli.status import show_status
 from raftify.errors import MalformedMessage
-from raftify.monitoring.cluster_status import Observations
+from raftify.monitoring.diagnosis import derive_status
+from raftify.monitoring.observations import Observations
 from raftify.wire.problem import Problem
 from raftify.wire.report import decode_report
 from tests.support.reports import degraded, progress, report
@@ -87,7 +88,7 @@ def test_each_accepted_report_can_be_printed(other: object) -> None:
         with suppress(MalformedMessage):
             decoded, observed = decode_report(json.dumps(values)), Observations(["n:1"])
             observed.record("n:1", decoded, 0)
-            show_status(console, observed.status(0))
+            show_status(console, derive_status(observed, 0))
             show_node(console, decoded)
             show_metrics(console, decoded)
     assert b"\x1b" not in out.getvalue().encode()

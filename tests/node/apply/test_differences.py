@@ -16,7 +16,8 @@ from raftify import (
     SqliteStateMachine,
     StateDiffers,
 )
-from raftify.monitoring.cluster_status import Observations
+from raftify.monitoring.diagnosis import derive_status
+from raftify.monitoring.observations import Observations
 from raftify.node.apply.log_entries import state_command
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.records import CompareStates
@@ -226,7 +227,7 @@ async def test_if_only_the_leader_differs_an_operator_chooses(cluster: Cluster, 
     observed = Observations([leader.address])
     for node in nodes:
         observed.record(node.address, node.runtime.report(), 0)
-    (line,) = (each for each in observed.status(0).problems if each.name == "agreement")
+    (line,) = (each for each in derive_status(observed, 0).problems if each.name == "agreement")
     assert f"Only {leader.runtime.state.label} differs" in line.text
 
     await cluster.client().admin.keep_state(nodes[kept].id)

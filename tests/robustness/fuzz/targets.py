@@ -22,7 +22,7 @@ TARGETS = {
     "protobuf": ("wire", r"raftify\.(wire|peers)|confchange_codec"),
     "metadata": ("wire", r"protocol\.handshake|raftify\.peers"),
     "core": ("wire", r"raftify\.core"),
-    "command_line": ("responses", r"cli\.|wire\.report|cluster_status"),
+    "command_line": ("responses", r"cli\.|wire\.report|monitoring\."),
     "snapshots": ("files", r"snapshot_header|formats\.sessions|backup_file|_receiver"),
     "certificates": ("files", r"connection\.authority|config\.secret"),
 }
