@@ -5,6 +5,11 @@ network is broken. Each cause needs another next step. Example: the calls to nod
 leader still receives its messages, the problem is "this machine cannot reach node 3". Otherwise it
 is "node 3 does not answer".
 
+Without a leader, the first question is whether a majority of the voters runs. A voter is *in reach*
+if it answers the caller, or if another member receives its messages. Example: of three voters, only
+node 3 is in reach. The problem is then "no majority". The other two can still run behind a broken
+link, and have a leader. So the text names both cases, and `has_leader` stays unknown.
+
 A node can also answer without being the expected member: it has an empty data directory, or it
 belongs to another cluster.
 """
@@ -14,7 +19,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from raftify.errors import CertificateRejected, PeerRejected, RaftifyError
+from raftify.errors import (
+    CertificateRejected,
+    DeadlineExceeded,
+    PeerRejected,
+    PeerUnreachable,
+    RaftifyError,
+)
 from raftify.monitoring.cluster_status import MemberStatus
 from raftify.monitoring.links import CUT_TIMEOUTS
 from raftify.monitoring.observations import Observations
@@ -73,20 +84,50 @@ def _only_sends(observed: Observations, node_id: int) -> bool:
 
 
 def missing_leader(observed: Observations, reports: dict[int, NodeReport]) -> Problem:
-    """Return why no leader is known: the last leader is absent, or no member has one."""
+    """Return why no leader is known: too few voters, an absent leader, or no election."""
+    if text := _describe_minority(observed, reports):
+        return replace(_without_leader(observed, reports, text), name="majority")
     latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
     i = latest.leader_id
     if i in observed.membership.peers and i not in reports:
         absent = absence(observed, i, latest.last_contact_seconds.get(i))
         return replace(absent, kind=ProblemKind.NO_LEADER, text=f"the leader {absent.text}")
-    ages = (report.without_leader_seconds for report in reports.values())
-    seconds = min((age for age in ages if age is not None), default=None)
     text = "there is no leader, so no write is possible"
     if observed.has_leader() is None:
         text = (
             "the members that answer have no leader. If the others are down, no write is "
             "possible; if they run, ask from one of their machines"
         )
+    return _without_leader(observed, reports, text)
+
+
+def _describe_minority(observed: Observations, reports: dict[int, NodeReport]) -> str:
+    """Return the count and the next step if no majority of the voters is in reach, or else ""."""
+    conf = observed.membership.conf_state
+    # A joint configuration needs a majority of each set.
+    for voters in (conf.voters, conf.voters_outgoing):
+        absent = [i for i in sorted(voters) if i not in reports and not observed.is_heard(i)]
+        present = len(voters) - len(absent)
+        needed = len(voters) // 2 + 1
+        if not voters or present >= needed:
+            continue
+        text = (
+            f"no majority: {present} of {len(voters)} voters in reach, {needed} needed. The "
+            "members that answer have no leader, and accept no write. "
+        )
+        if stopped := [observed.label(i) for i in absent if not observed.is_emptied(i)]:
+            text += (
+                f"Start {' and '.join(stopped)}. If a node runs already, check the network, and "
+                "ask from its machine. "
+            )
+        return f"{text}If the data is lost, follow docs/runbooks/lost-majority.md"
+    return ""
+
+
+def _without_leader(observed: Observations, reports: dict[int, NodeReport], text: str) -> Problem:
+    """Return the problem with `text`, and add the first obstacle that a member reports."""
+    ages = (report.without_leader_seconds for report in reports.values())
+    seconds = min((age for age in ages if age is not None), default=None)
     for i, report in sorted(reports.items()):
         if report.waiting_for and not report.is_waiting_for_leader:
             text += f". {observed.label(i)} waits for {report.waiting_for}"
@@ -102,7 +143,10 @@ def no_member(observed: Observations) -> Problem:
         text = f"the secret or the certificates do not match: {rejected[0]}"
         return Problem(ProblemKind.REJECTED, text)
     reasons = "; ".join(_why_no_member(observed, address) for address in observed.seeds)
-    return Problem(ProblemKind.NO_ANSWER, f"no member answers this machine: {reasons}")
+    text = f"no member answers this machine: {reasons}"
+    if all(isinstance(result, PeerUnreachable | DeadlineExceeded) for result in results):
+        text += ". Start the nodes. If they run, check the addresses and the network"
+    return Problem(ProblemKind.NO_ANSWER, text)
 
 
 def _why_no_member(observed: Observations, address: str) -> str:

@@ -55,9 +55,11 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
             await servers.nodes[address].wait()
 
         await asyncio.gather(kill(one), kill(two))
-        await read_until(watch, "the members that answer have no leader")
+        await read_until(watch, "problem: no majority: 1 of 3 voters in reach, 2 needed")
         code, out, _ = await cli.run("status", three, "--json")
         assert (code, json.loads(out)["leader_id"], json.loads(out)["has_leader"]) == (3, 0, None)
+        first = json.loads(out)["problems"][0]
+        assert (first["kind"], first["name"]) == ("no leader", "majority")
 
         shutil.rmtree(tmp_path / two)
         await servers.spawn(one)

@@ -11,6 +11,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from rich.console import Console
 
+from examples.support.children import TOP
 from raftify.cli.status import _reason_to_wait, _wait, show_status
 from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.monitoring.diagnosis import ProblemStarts, derive_status
@@ -108,6 +109,48 @@ def test_a_joint_configuration_has_no_leader_without_one_of_its_majorities() -> 
         observed = Observations(["n:3"])
         observed.record("n:3", report(3, leader_id=0, membership=members), 0)
         assert derive_status(observed, 0).has_leader is has_leader
+
+
+@pytest.mark.parametrize(
+    ("changes", "answering", "count"),
+    [
+        ({}, [3], "1 of 3 voters in reach, 2 needed"),
+        ({}, [2, 3], None),
+        ({"voters": [1, 3], "learners": [2]}, [2, 3], "1 of 2 voters in reach, 2 needed"),
+        ({"voters": [1], "learners": [2, 3]}, [2, 3], "0 of 1 voters in reach, 1 needed"),
+        ({"voters_outgoing": [1, 3]}, [2, 3], "1 of 2 voters in reach, 2 needed"),
+    ],
+)
+def test_a_missing_majority_has_the_count_of_the_voters(
+    changes: dict[str, object], answering: list[int], count: str | None
+) -> None:
+    """The reports still name leader 1, as that of a learner does for any time."""
+    observed = Observations(["n:3"])
+    for i in (3, 2, 1):
+        result = report(i, membership=MEMBERS | changes) if i in answering else REFUSED
+        observed.record(f"n:{i}", result, 0)
+    first = derive_status(observed, 0).problems[0]
+    assert (first.kind, first.name) == ("no leader", "majority" if count else "")
+    assert count is None or first.text.startswith(f"no majority: {count}.")
+
+
+def test_a_voter_that_another_member_hears_counts_for_the_majority() -> None:
+    observed = observe()
+    for address in ("n:1", "n:2"):
+        observed.record(address, REFUSED, 1)
+    observed.record("n:3", report(3, leader_id=0, last_contact_seconds={2: 0.1}), 2)
+    first = derive_status(observed, 2).problems[0]
+    assert (first.kind, first.name) == ("no leader", "")
+
+
+def test_a_majority_with_empty_disks_is_not_told_to_start() -> None:
+    observed = observe(report(3, leader_id=0))
+    for address in ("n:1", "n:2"):
+        observed.record(address, report(0, membership={}, cluster_fingerprint=""), 0)
+    first = derive_status(observed, 0).problems[0]
+    assert first.name == "majority"
+    assert "Start" not in first.text
+    assert (TOP / first.text.split()[-1]).is_file()
 
 
 @pytest.mark.parametrize("kind", ["disk", "state machine"])
@@ -429,7 +472,10 @@ def test_without_a_running_member_the_status_shows_the_errors() -> None:
     observed.record("n:1", REFUSED, 0)
     output = io.StringIO()
     show_status(Console(file=output), derive_status(observed, 0))
-    assert output.getvalue() == "problem: no member answers this machine: n:1: refused\n"
+    assert output.getvalue() == (
+        "problem: no member answers this machine: n:1: refused. Start the nodes. If they run, "
+        "check the addresses and the network\n"
+    )
 
 
 def poller_of(*observations: Observations) -> Mock:

@@ -90,7 +90,9 @@ function showStatus({ healthy, has_leader, leader_id, members, problems, joins }
   }
   // A member that only this server cannot reach is no problem of the cluster.
   const count = problems.filter(({ kind, is_warning }) => !is_warning && kind !== "unreachable").length;
-  if (!has_leader) showSummary("problem", has_leader === null ? "No leader in reach" : "No leader", "", items);
+  if (members.every(({ error }) => error !== null)) showSummary("problem", "No member answers", "", items);
+  else if (problems.some(({ kind, name }) => kind === "no leader" && name === "majority")) showSummary("problem", "No majority", "", items);
+  else if (!has_leader) showSummary("problem", has_leader === null ? "No leader in reach" : "No leader", "", items);
   else if (count) showSummary("problem", `${count} problem${count > 1 ? "s" : ""}`, "", items);
   else showSummary("partial", "The cluster works", "The server of this page does not reach all members.", items);
 }
