@@ -30,6 +30,14 @@ groups:
         annotations:
           summary: A member does not respond to the leader
           description: Start or replace the member in the label peer_id.
+      # A cluster that grows passes through two voters. A single member is meant to be alone.
+      - alert: RaftifyNoFailureTolerated
+        expr: max by (job, cluster_id) (raftify_voters and raftify_voters + raftify_learners > 1) < 3
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has fewer than three voters, so it stops if one of them fails
+          description: Add a machine, or promote a learner.
       - alert: RaftifyNodeNotReady
         expr: raftify_caught_up == 0
         for: 5m

@@ -23,6 +23,8 @@ from raftify.monitoring.observations import Observations
 from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import NodeReport, RunningState, has_problem
 
+#: The smallest number of voters that keeps a majority if one of them fails.
+_REDUNDANT_VOTERS: Final = 3
 _JUST_STARTED: Final = "it has just started or resumed, so check again in a few seconds"
 
 
@@ -147,11 +149,27 @@ def _is_cut_off(observed: Observations, report: NodeReport) -> bool:
 
 
 def _voter_problems(observed: Observations, expected: int | None) -> Iterator[Problem]:
-    """Yield a wrong number of voters."""
-    voters = len(observed.membership.peers) - len(observed.membership.conf_state.learners)
+    """Yield a wrong number of voters, or a warning if the cluster tolerates no failure.
+
+    Two voters look redundant, but each write needs both. It is only a warning, because a cluster
+    that grows or shrinks passes through this state, and `status --wait` must then succeed. A single
+    member gets no warning: it is the usual setup for development, and does not look redundant.
+    """
+    peers = observed.membership.peers
+    conf = observed.membership.conf_state
+    voters = len(peers) - len(conf.learners)
+    # During a join or a joint configuration, the number is about to change.
+    is_changing = observed.joining_ids() or conf.voters_outgoing
     if expected not in (None, voters):
         text = f"the number of voters is {voters} instead of {expected}"
         yield Problem(ProblemKind.VOTERS, text)
+    elif voters < _REDUNDANT_VOTERS and len(peers) > 1 and not is_changing:
+        reason = "each write needs both voters" if voters == 2 else "it has only one voter"
+        step = "Add a machine"
+        if conf.learners:
+            step += ", or promote a learner with `raftify-cli member promote`"
+        text = f"the cluster tolerates no failure, because {reason}. It needs three voters. {step}"
+        yield Problem(ProblemKind.VOTERS, text, is_warning=True, name="redundancy")
 
 
 def _lag_problems(observed: Observations, leader: NodeReport) -> Iterator[Problem]:

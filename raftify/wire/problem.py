@@ -66,7 +66,8 @@ class ProblemKind(StrEnum):
     JOINING = "joining"
     #: The configuration is joint.
     JOINT = "joint"
-    #: The number of voters is not the expected one.
+    #: The number of voters is not the expected one. With the name "redundancy", it is a warning
+    #: that the cluster tolerates no failure.
     VOTERS = "voters"
     OTHER_CLUSTER = "other cluster"
     #: The nodes and the caller have different secrets or certificates.

@@ -126,6 +126,16 @@ async def test_status_names_a_missing_digest(tmp_path: Path, cli: CliProcess) ->
     assert "the state machine has no `digest`" in out
 
 
+async def test_two_voters_are_a_warning_that_fails_no_script(
+    tmp_path: Path, cli: CliProcess
+) -> None:
+    async with LocalCluster(tmp_path, Tally) as cluster:
+        leader = await cluster.grow_to(2)
+        code, out, _ = await cli.run("status", leader.address, "--wait", 30, "--voters", 2)
+    assert (code, out[:8]) == (0, "healthy:")
+    assert "\nwarning: the cluster tolerates no failure" in out
+
+
 async def test_a_wrong_secret_is_the_only_output() -> None:
     address, machine = free_address(), Tally()
     command = [*PYTHON, "-m", "raftify.cli.main", "status", address, "--timeout=20"]

@@ -308,7 +308,8 @@ async def test_the_status_names_the_expired_certificate_of_a_member(tmp_path: Pa
     members = {"peers": {1: {"address": "n:1"}, 2: {"address": address}}}
     poller.observations.seeds = [address, "n:1"]
     poller.observations.record("n:1", report(1, membership=members), 0)
-    (problem,) = derive_status(poller.observations, 0).problems
+    problem, warning = derive_status(poller.observations, 0).problems
+    assert warning.name == "redundancy"  # the cluster has two voters
     assert problem.text.startswith(f"{address} (node 2) has an expired certificate")
 
 

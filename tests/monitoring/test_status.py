@@ -283,6 +283,40 @@ def test_a_missing_digest_is_shown_but_is_no_problem(has_digest: bool) -> None:
     assert ("no `digest`" in output.getvalue()) != has_digest
 
 
+@pytest.mark.parametrize(
+    ("voters", "learners", "expected", "problems"),
+    [
+        (1, 0, None, []),
+        (2, 0, None, [("redundancy", True)]),
+        (2, 0, 2, [("redundancy", True)]),
+        (2, 0, 3, [("", False)]),
+        (1, 2, None, [("redundancy", True)]),
+        (2, 1, None, [("redundancy", True)]),
+        (3, 0, None, []),
+        (4, 0, None, []),
+    ],
+)
+def test_a_cluster_that_tolerates_no_failure_has_a_warning(
+    voters: int, learners: int, expected: int | None, problems: list[tuple[str, bool]]
+) -> None:
+    ids = [*range(1, voters + learners + 1)]
+    peers = {i: {"address": f"n:{i}"} for i in ids}
+    members = {"index": 1, "voters": ids[:voters], "learners": ids[voters:], "peers": peers}
+    observed = Observations(["n:1"])
+    for i in ids:
+        observed.record(f"n:{i}", report(i, membership=members), 0)
+    status = derive_status(observed, 0, expected_voters=expected)
+    assert [(p.kind, p.name, p.is_warning) for p in status.problems] == [
+        ("voters", *each) for each in problems
+    ]
+    assert (_reason_to_wait(status) is None) == (expected != 3)
+
+
+def test_two_voters_have_no_warning_while_the_third_joins() -> None:
+    members = JOINING | {"index": 2, "voters": [1, 2], "learners": [3]}
+    assert texts(observe(report(1, membership=members))) == []
+
+
 def test_warnings_are_healthy() -> None:
     problems = [event("event loop", 3), event("program", 3, is_warning=True)]
     status = derive_status(observe(report(2, problems=problems, certificate_days_left=3)), 0)

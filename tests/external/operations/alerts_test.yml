@@ -60,6 +60,23 @@ tests:
               description: Start or replace the member in the label peer_id.
   - interval: 1m
     input_series:
+      - {series: 'raftify_voters{job="raftify",cluster_id="good"}', values: '3x30 2x50 3x40'}
+      - {series: 'raftify_learners{job="raftify",cluster_id="good"}', values: '0x120'}
+      - {series: 'raftify_voters{job="raftify",cluster_id="alone"}', values: '1x120'}
+      - {series: 'raftify_learners{job="raftify",cluster_id="alone"}', values: '0x120'}
+      - {series: 'raftify_voters{job="raftify",cluster_id="bad"}', values: '2x120'}
+      - {series: 'raftify_learners{job="raftify",cluster_id="bad"}', values: '0x120'}
+    alert_rule_test:
+      - {alertname: RaftifyNoFailureTolerated, eval_time: 59m}
+      - alertname: RaftifyNoFailureTolerated
+        eval_time: 80m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
+            exp_annotations:
+              summary: The cluster has fewer than three voters, so it stops if one of them fails
+              description: Add a machine, or promote a learner.
+  - interval: 1m
+    input_series:
       - {series: 'raftify_caught_up{job="raftify",cluster_id="good"}', values: '1x27 0x2 1x30'}
       - {series: 'raftify_caught_up{job="raftify",cluster_id="bad"}', values: '0x60'}
     alert_rule_test:
