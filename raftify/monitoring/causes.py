@@ -12,6 +12,7 @@ is behind" remains, because the disk of the leader does not delay its messages.
 
 `with_causes` also adds the links that are degraded or cut, unless another problem explains them,
 and the wrong clocks. If all members are slow, no member is degraded, so it adds a warning for that.
+If entries have failed on several members, only the warning of the last failure remains.
 `own_problems` lists the problems in one report, for the status and for the metrics.
 
 Invariants:
@@ -99,7 +100,7 @@ def with_causes(
     leader_id: int,
 ) -> list[Problem]:
     """Add the degradations that `reports` name, and remove the problems that these explain."""
-    problems = list(problems)
+    problems = _with_last_failure(list(problems), known)
     views = _merged_views(reports, known)
     causes = _causes_of_members(views, problems)
     serious = {i: cause.kind for i, cause in causes.items() if not cause.is_warning}
@@ -135,6 +136,17 @@ def with_causes(
     ]
     found = [*causes.values(), *bad_links, *rest, *clocks, *_slow_cluster(reports)]
     return sorted(found, key=lambda p: (p.is_warning, p.kind is not ProblemKind.NO_LEADER))
+
+
+def _with_last_failure(problems: list[Problem], known: Membership) -> list[Problem]:
+    """Merge the warnings of failed entries. One bug in `apply` fails on each leader in turn."""
+    failures = [p for p in problems if p.kind is ProblemKind.FAILED_ENTRY and p.is_warning]
+    if len(failures) < 2:
+        return problems
+    last, *earlier = sorted(failures, key=lambda problem: problem.seconds or 0)
+    others = " and ".join(label_of(known, problem.node_id or 0) for problem in earlier)
+    merged = replace(last, text=f"{last.text}. Entries have also failed on {others}")
+    return [*(problem for problem in problems if problem not in failures), merged]
 
 
 def _merged_views(reports: Mapping[int, NodeReport], known: Membership) -> _Views:

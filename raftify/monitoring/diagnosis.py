@@ -6,7 +6,8 @@ one problem for each fault (`causes.py`), and gives each problem its age.
 Invariants:
 
 - The cluster is healthy if all problems are warnings.
-- A problem keeps its start time from one status to the next, so its age grows.
+- A problem keeps its start time from one status to the next, so its age grows. But the warning of
+  a past fault, such as a failed entry, gets the time of each new occurrence.
 - Texts from nodes are not trusted. The status has them only as printable lines of a limited length.
 """
 
@@ -18,7 +19,7 @@ from typing import Final
 from raftify.errors import RaftifyError
 from raftify.errors.text import short_line
 from raftify.monitoring.causes import with_causes
-from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus
+from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus, is_past_fault
 from raftify.monitoring.joins import find_joins
 from raftify.monitoring.links import find_links
 from raftify.monitoring.observations import Observations
@@ -29,6 +30,9 @@ from raftify.wire.report import NodeReport
 
 #: Seconds that typically suffice from the failure of a leader to the next election.
 _ELECTION_SECONDS: Final = 10.0
+#: A reported time that has moved by more than these seconds is that of a new occurrence. A smaller
+#: change comes from the age of the report.
+_NEW_OCCURRENCE_SECONDS: Final = 1.0
 
 
 class ProblemStarts:
@@ -51,8 +55,11 @@ class ProblemStarts:
             key = problem.kind, problem.name, problem.node_id
             start = None if earlier is None else earlier.get(key)
             is_new = earlier is not None and key not in earlier
-            if start is None and problem.seconds is not None:
-                start = now - problem.seconds
+            if problem.seconds is not None:
+                reported = now - problem.seconds
+                is_later = start is not None and reported > start + _NEW_OCCURRENCE_SECONDS
+                if start is None or (is_later and is_past_fault(problem)):
+                    start = reported
             elif is_new and problem.kind is not ProblemKind.INSECURE:
                 start = now
             self._starts[key] = start

@@ -95,7 +95,8 @@ class Problem:
         node_id: the member that has the problem; None if no single member has it.
         other_id: for a link, the member at the other end.
         seconds: the time since the problem began; None if that is unknown. It is an age, because
-            the clock of the reader can differ.
+            the clock of the reader can differ. A warning of a failed entry, of a method or of a
+            blocked event loop has the time since its last occurrence.
         name: tells problems of one kind apart. It is the name that a program has chosen.
             In the status of a cluster, it can also be the ends of a
             link, as in "1-3", or the address of a node that is not a member.

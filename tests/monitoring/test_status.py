@@ -178,6 +178,42 @@ def test_each_link_has_its_own_start() -> None:
         assert [problem.seconds for problem in problems] == [now - 58, now + 5]
 
 
+@pytest.mark.parametrize(
+    ("kind", "is_warning", "age", "label"),
+    [
+        ("failed entry", True, 2, "last at"),
+        ("method", True, 2, "last at"),
+        ("event loop", False, 2, "last at"),
+        ("failed entry", False, 185, "since"),
+        ("disk", True, 185, "since"),
+    ],
+)
+def test_a_past_fault_has_the_time_of_its_last_occurrence(
+    kind: str, is_warning: bool, age: int, label: str
+) -> None:
+    observed = observe()
+    starts = ProblemStarts()
+    for now, seconds in ((0, 5), (180, 2)):
+        problems = [event(kind, seconds, is_warning=is_warning)]
+        observed.record("n:2", report(2, problems=problems), now)
+        status = derive_status(observed, now, starts)
+    assert [problem.seconds for problem in status.problems] == [age]
+    show_status(Console(file=(output := io.StringIO())), status)
+    assert f"text ({label} " in output.getvalue()
+
+
+def test_failed_entries_on_several_members_are_one_warning() -> None:
+    reports = (
+        report(i, problems=[event("failed entry", seconds, f"entry {i}", is_warning=True)])
+        for i, seconds in ((1, 600), (2, 5), (3, 300))
+    )
+    (problem,) = derive_status(observe(*reports), 0).problems
+    assert (problem.node_id, problem.seconds, problem.is_warning) == (2, 5, True)
+    assert problem.text == (
+        "n:2 (node 2): entry 2. Entries have also failed on n:3 (node 3) and n:1 (node 1)"
+    )
+
+
 def test_each_address_of_another_cluster_has_its_own_start() -> None:
     observed = Observations(["n:1", "n:2", "n:3", "x:1", "y:1"])
     for i in (1, 2, 3):
