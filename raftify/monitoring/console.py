@@ -36,7 +36,7 @@ from msgspec import json
 
 from raftify.config import Config
 from raftify.monitoring import ANSWER_TIMEOUT
-from raftify.monitoring.cluster_status import ClusterStatus
+from raftify.monitoring.cluster_status import ClusterStatus, is_past_fault
 from raftify.monitoring.poller import ClusterPoller
 from raftify.peers import Address
 from raftify.transport.custom.call import Network
@@ -220,6 +220,8 @@ async def _message_of(poller: ClusterPoller) -> str:
     message = {
         "time": asyncio.get_running_loop().time(),
         "status": status,
+        # For each problem: the words before its time.
+        "time_labels": ["last at" if is_past_fault(each) else "since" for each in status.problems],
         "lines": [line._asdict() for line in status.further_lines()],
         "events": observed.events(),
         "sample": leader

@@ -12,11 +12,12 @@ const SECURITY = {
   secret: "Encrypted, with a secret.",
   tls: "Encrypted, with certificates.",
 };
-const SYMBOLS = { healthy: "✓", problem: "!", partial: "?", offline: "?", stopped: "‖" };
+const SYMBOLS = { healthy: "✓", warning: "!", problem: "!", partial: "?", offline: "?", stopped: "‖" };
 
 const $ = (id) => document.getElementById(id);
 const copyOf = (id) => $(id).content.firstElementChild.cloneNode(true);
 const machine = (member) => member.name || member.address;
+const counted = (count, noun) => `${count} ${noun}${count > 1 ? "s" : ""}`;
 const [whole, tenths] = [0, 1].map((digits) => new Intl.NumberFormat("en", { maximumFractionDigits: digits }));
 const number = (value) => (Number.isFinite(value) ? (value < 100 ? tenths : whole).format(value) : "–");
 
@@ -53,8 +54,20 @@ function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
 }
 
+// Messages have commands and names in backticks. These parts become `code` elements.
+function setMessage(element, text) {
+  if (element.dataset.source === text) return;
+  element.dataset.source = text;
+  element.replaceChildren(...text.split(/`([^`]+)`/).map((part, i) => {
+    const node = document.createElement(i % 2 ? "code" : "span");
+    node.textContent = part;
+    return node;
+  }));
+}
+
 function fill(element, values) {
   for (const field of element.querySelectorAll("[data-text]")) setText(field, values[field.dataset.text] ?? "");
+  for (const field of element.querySelectorAll("[data-message]")) setMessage(field, values[field.dataset.message] ?? "");
 }
 
 function showList(id, items) {
@@ -68,33 +81,38 @@ function showList(id, items) {
   });
 }
 
-function showSummary(state, headline, detail, problems = []) {
+function showSummary([state, headline, detail = ""]) {
   document.body.dataset.state = state;
   setText(document.querySelector("title"), `${headline} · raftify`);
   setText($("symbol"), SYMBOLS[state]);
   setText($("headline"), headline);
   setText($("detail"), detail);
-  showList("problems", problems);
 }
 
-function showStatus({ healthy, has_leader, leader_id, members, problems, joins }, time) {
-  const items = problems.map(({ kind, text, seconds, is_warning }) => ({
-    kind,
-    text: is_warning ? `Warning: ${text}` : text,
-    since: seconds === null ? "" : `since ${clock(time - seconds)}, ${duration(seconds)} ago`,
-  }));
+// Returns the state, the headline and the detail of a status.
+function summaryOf({ healthy, has_leader, leader_id, members, problems, joins }) {
   if (healthy) {
     const leader = machine(members.find((member) => member.node_id === leader_id));
-    showSummary("healthy", "Healthy", `${leader} (node ${leader_id}) is the leader, and all ${joins.length ? "voters" : "members"} have caught up.`, items);
-    return;
+    const detail = `${leader} (node ${leader_id}) is the leader, and all ${joins.length ? "voters" : "members"} have caught up.`;
+    return problems.length ? ["warning", `Healthy, with ${counted(problems.length, "warning")}`, detail] : ["healthy", "Healthy", detail];
   }
+  if (members.every(({ error }) => error !== null)) return ["problem", "No member answers"];
+  if (problems.some(({ kind, name }) => kind === "no leader" && name === "majority")) return ["problem", "No majority"];
+  if (!has_leader) return ["problem", has_leader === null ? "No leader in reach" : "No leader"];
   // A member that only this server cannot reach is no problem of the cluster.
   const count = problems.filter(({ kind, is_warning }) => !is_warning && kind !== "unreachable").length;
-  if (members.every(({ error }) => error !== null)) showSummary("problem", "No member answers", "", items);
-  else if (problems.some(({ kind, name }) => kind === "no leader" && name === "majority")) showSummary("problem", "No majority", "", items);
-  else if (!has_leader) showSummary("problem", has_leader === null ? "No leader in reach" : "No leader", "", items);
-  else if (count) showSummary("problem", `${count} problem${count > 1 ? "s" : ""}`, "", items);
-  else showSummary("partial", "The cluster works", "The server of this page does not reach all members.", items);
+  if (count) return ["problem", counted(count, "problem")];
+  return ["partial", "The cluster works", "The server of this page does not reach all members."];
+}
+
+function showProblems({ status, time, time_labels }) {
+  const rows = showList("problems", status.problems.map(({ kind, text, seconds, is_warning }, i) => ({
+    kind,
+    text,
+    level: is_warning ? "Warning" : "Problem",
+    since: seconds === null ? "" : `${time_labels[i]} ${clock(time - seconds)}, ${duration(seconds)} ago`,
+  })));
+  rows.forEach((row, i) => row.classList.toggle("warning", status.problems[i].is_warning));
 }
 
 function showLines(lines) {
@@ -182,11 +200,13 @@ function showPlot(id, time) {
 
 function showOffline() {
   if (stopped) return;
-  showSummary("offline", "No connection", `The server of this page, ${location.host}, does not answer. The values below are old.`);
+  showSummary(["offline", "No connection", `The server of this page, ${location.host}, does not answer. The values below are old.`]);
+  showList("problems", []);
 }
 
 function onMessage({ data }) {
-  const { time, status, lines, events, sample } = JSON.parse(data);
+  const message = JSON.parse(data);
+  const { time, status, lines, events, sample } = message;
   clearTimeout(silence);
   silence = setTimeout(showOffline, SILENCE_MS);
   const offset = Date.now() / 1000 - time;
@@ -194,7 +214,8 @@ function onMessage({ data }) {
   addSample(sample, time);
   if (stopped) return;
   setText($("cluster"), status.cluster_id && `cluster ${status.cluster_id}`);
-  showStatus(status, time);
+  showSummary(summaryOf(status));
+  showProblems(message);
   setText($("security"), SECURITY[status.security] ?? "");
   $("security").hidden = !SECURITY[status.security];
   showLines(lines);
@@ -218,7 +239,7 @@ $("stop").onclick = () => {
   stopped = !stopped;
   setText($("stop"), stopped ? "Resume updates" : "Stop updates");
   clearTimeout(silence);
-  if (stopped) showSummary("stopped", "Updates stopped", `The values below are from ${new Date().toLocaleTimeString()}.`);
+  if (stopped) showSummary(["stopped", "Updates stopped", `The values below are from ${new Date().toLocaleTimeString()}.`]);
   else silence = setTimeout(showOffline, SILENCE_MS);
 };
 $("theme").onclick = () => {
