@@ -24,6 +24,8 @@ const number = (value) => (Number.isFinite(value) ? (value < 100 ? tenths : whol
 let points = [];
 let previous = null;
 let clockOffset = Infinity; // the browser's time minus the server's, in seconds
+let last = null; // the last message of the server
+let isConnected = false;
 let stopped = false;
 let silence;
 
@@ -105,12 +107,12 @@ function summaryOf({ healthy, has_leader, leader_id, members, problems, joins })
   return ["partial", "The cluster works", "The server of this page does not reach all members."];
 }
 
-function showProblems({ status, time, time_labels }) {
+function showProblems({ status, time, time_labels }, isLive) {
   const rows = showList("problems", status.problems.map(({ kind, text, seconds, is_warning }, i) => ({
     kind,
     text,
     level: is_warning ? "Warning" : "Problem",
-    since: seconds === null ? "" : `${time_labels[i]} ${clock(time - seconds)}, ${duration(seconds)} ago`,
+    since: seconds === null ? "" : `${time_labels[i]} ${clock(time - seconds)}${isLive ? `, ${duration(seconds)} ago` : ""}`,
   })));
   rows.forEach((row, i) => row.classList.toggle("warning", status.problems[i].is_warning));
 }
@@ -179,7 +181,7 @@ function addSample(sample, time) {
   points = points.filter((point) => point.time > time - HISTORY_SECONDS);
 }
 
-function showPlot(id, time) {
+function showPlot(id, time, isLive) {
   const plot = $(id).querySelector(".plot") ?? $(id).appendChild(copyOf("plot"));
   const span = Math.max(30, time - (points[0]?.time ?? time));
   const highest = Math.max(0, ...points.map((point) => point[id] ?? 0));
@@ -194,43 +196,62 @@ function showPlot(id, time) {
   plot.querySelector(".line").setAttribute("d", path(() => "h0"));
   plot.querySelector(".area").setAttribute("d", path((run) => `V100H${run[0][0]}Z`));
   plot.ariaLabel = `Plot of the last ${duration(span)}. The highest value is ${number(highest)}.`;
-  fill(plot, { top: number(top), middle: number(top / 2), start: `${duration(span)} ago` });
+  const [start, end] = isLive ? [`${duration(span)} ago`, "now"] : [clock(time - span), clock(time)];
+  fill(plot, { top: number(top), middle: number(top / 2), start, end });
   setText($(id).querySelector("strong"), number(points.at(-1)?.[id]));
 }
 
-function showOffline() {
-  if (stopped) return;
-  showSummary(["offline", "No connection", `The server of this page, ${location.host}, does not answer. The values below are old.`]);
-  showList("problems", []);
-}
-
-function onMessage({ data }) {
-  const message = JSON.parse(data);
-  const { time, status, lines, events, sample } = message;
-  clearTimeout(silence);
-  silence = setTimeout(showOffline, SILENCE_MS);
-  const offset = Date.now() / 1000 - time;
-  if (Math.abs(offset - clockOffset) > 2) clockOffset = offset;
-  addSample(sample, time);
-  if (stopped) return;
+function showMessage(message, isLive) {
+  const { time, status, lines, events } = message;
   setText($("cluster"), status.cluster_id && `cluster ${status.cluster_id}`);
-  showSummary(summaryOf(status));
-  showProblems(message);
+  showProblems(message, isLive);
   setText($("security"), SECURITY[status.security] ?? "");
   $("security").hidden = !SECURITY[status.security];
   showLines(lines);
   showMembers(status);
-  showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text, time: clock(at) })));
-  showPlot("throughput", time);
-  showPlot("latency", time);
+  showList("events", events.map(([at, kind, text]) => ({ kind, text, time: clock(at) })).reverse());
+  showPlot("throughput", time, isLive);
+  showPlot("latency", time, isLive);
+}
+
+// Shows the last message. If it is old, the page keeps its problems and names its time.
+function show() {
+  const isLive = isConnected && !stopped;
+  if (last) showMessage(last, isLive);
+  if (isLive) {
+    showSummary(summaryOf(last.status));
+    return;
+  }
+  const age = last
+    ? `The values below are from ${clock(last.time)}. The status at that time: ${summaryOf(last.status)[1]}.`
+    : "No values have arrived.";
+  if (stopped) showSummary(["stopped", "Updates stopped", age]);
+  else showSummary(["offline", "No connection", `The server of this page, ${location.host}, does not answer. ${age}`]);
+}
+
+function onSilence() {
+  isConnected = false;
+  if (!stopped) show();
+}
+
+function onMessage({ data }) {
+  last = JSON.parse(data);
+  isConnected = true;
+  clearTimeout(silence);
+  silence = setTimeout(onSilence, SILENCE_MS);
+  const offset = Date.now() / 1000 - last.time;
+  if (Math.abs(offset - clockOffset) > 2) clockOffset = offset;
+  addSample(last.sample, last.time);
+  if (!stopped) show();
 }
 
 function connect() {
   const socket = new WebSocket(new URL("live", location.href).href.replace(/^http/, "ws"));
-  socket.onmessage = onMessage;
+  // The plots begin again with the first message, because this server can have another clock.
+  socket.addEventListener("message", () => ([points, previous] = [[], null]), { once: true });
+  socket.addEventListener("message", onMessage);
   socket.onclose = () => {
-    [points, previous] = [[], null]; // the next server can have another clock
-    showOffline();
+    onSilence();
     setTimeout(connect, RECONNECT_MS);
   };
 }
@@ -238,9 +259,7 @@ function connect() {
 $("stop").onclick = () => {
   stopped = !stopped;
   setText($("stop"), stopped ? "Resume updates" : "Stop updates");
-  clearTimeout(silence);
-  if (stopped) showSummary(["stopped", "Updates stopped", `The values below are from ${new Date().toLocaleTimeString()}.`]);
-  else silence = setTimeout(showOffline, SILENCE_MS);
+  show();
 };
 $("theme").onclick = () => {
   const { style } = document.documentElement;
