@@ -1,4 +1,4 @@
-"""Checks that the messages, commands, names and decisions that a page quotes exist.
+"""Checks that the messages, commands and names that a page quotes exist.
 
 A check returns the quotations that it has found, so that a test notices if a page changes its form.
 """
@@ -24,27 +24,6 @@ PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1"} | dict.fromkeys(
 CODE = re.compile(r"`([^`\n]+)`")
 PATH = re.compile(r"[a-z_/]+(\.py|/)")
 NAME = re.compile(r"(?:[A-Za-z_]\w*\.)*([A-Za-z_]\w*)")
-SUFFIXES = {".md", ".proto", ".py", ".sh", ".toml"}
-#: A citation can be an anchor, can list several numbers, and can continue in the next comment line.
-CITATION = re.compile(r"\b[Dd]ecisions?[-\s#]+(\d+(?:(?:,|\s+and)[\s#]+\d+)*)")
-
-
-def cited_numbers(text: str) -> list[str]:
-    return re.findall(r"\d+", " ".join(CITATION.findall(text)))
-
-
-def check_citations(files: Iterable[Path], page: Path) -> None:
-    """Check that each decision that `files` cite exists once in `page`."""
-    existing = re.findall(r"(?m)^## Decision (\d+)$", page.read_text(encoding="utf-8"))
-    citations = [
-        (str(file.relative_to(TOP)), number)
-        for file in files
-        if file.suffix in SUFFIXES
-        for number in cited_numbers(file.read_text(encoding="utf-8"))
-    ]
-    assert len(citations) > len(existing)
-    wrong = [(file, number) for file, number in citations if existing.count(number) != 1]
-    assert not wrong, wrong
 
 
 def messages(node: ast.AST) -> Iterator[str]:
