@@ -1,6 +1,7 @@
 #!/bin/sh
 # Write the *_pb2* modules from protos/. The compiler version is old on purpose: code from a newer
-# one does not run with older protobuf runtimes, and warns about newer ones (decision 5).
+# one does not run with older protobuf runtimes, and warns about newer ones (decision
+# "The protobuf compiler").
 set -eu
 cd "$(dirname "$0")/.."
 venv=.venv-protos

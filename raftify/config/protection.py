@@ -1,7 +1,7 @@
 """Decides how a node or client is protected, and refuses an open port outside loopback.
 
 Without a secret or client certificates, any program that reaches the port of a node can read, write
-and administer the cluster. So a node must not open such a port by accident (decision 41).
+and administer the cluster. So a node must not open such a port by accident (decision "One secret").
 
 A class that starts a node or a client passes its `secret` and `insecure` through three steps:
 

@@ -1,7 +1,7 @@
 """The secret of a cluster: its format, its sources, and the TLS settings that follow from it.
 
-One shared value protects a cluster without certificate files (decision 41). Each program derives
-the same certificate authority from it, and issues its own certificate. That code is in
+One shared value protects a cluster without certificate files (decision "One secret"). Each program
+derives the same certificate authority from it, and issues its own certificate. That code is in
 `transport/connection/authority.py`; here, `SecretTls` only carries the secrets to it.
 
 A secret is `raftify_secret_` and 56 characters of base32: 32 random bytes and a checksum of

@@ -33,7 +33,7 @@ from raftify.errors import ConfChangeRejected
 from raftify.peers.members import InitialRole, Peer, fingerprint, node_label
 
 #: The feature levels that this release supports, each with the first release that has it. See
-#: `Membership.feature_level`, and decision 22 for how to add a level.
+#: `Membership.feature_level`, and decision "Old data, no old members" for how to add a level.
 FEATURE_LEVEL_RELEASES: Final = {2: "0.4.0"}
 MAX_FEATURE_LEVEL: Final = max(FEATURE_LEVEL_RELEASES)
 MIN_FEATURE_LEVEL: Final = min(FEATURE_LEVEL_RELEASES)

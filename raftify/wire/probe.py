@@ -1,4 +1,4 @@
-"""The bytes of the health probe that each member sends to each other one (decision 43).
+"""The bytes of the health probe that each member sends to each other one (decision "Slow leaders").
 
 A probe travels on the stream of Raft messages, so it measures the link that Raft uses. It is the
 context of a heartbeat response with term 0. The core never sends such a message, and the node takes

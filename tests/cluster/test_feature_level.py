@@ -1,6 +1,7 @@
 """New kinds of entries are used only after an explicit step, when all members support them.
 
-Decision 22 has the rules. The tests pretend that this release has a further level.
+Decision "Old data, no old members" has the rules. The tests pretend that this release has a further
+level.
 """
 
 from __future__ import annotations

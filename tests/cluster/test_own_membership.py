@@ -61,7 +61,10 @@ def test_rejections_cause_at_most_one_probe_per_tick() -> None:
 
 
 def test_the_store_id_is_announced_to_every_member_repeatedly() -> None:
-    """Until the log has the store id, each member must record the proof (decision 19)."""
+    """Until the log has the store id, each member must record the proof.
+
+    See the decision "Announcing the store id".
+    """
     transport = RecordingTransport()
     monitor = make_monitor(transport, store_id="")
     monitor.on_tick()

@@ -33,7 +33,7 @@ The reason is that py-lmdb releases the GIL in every call, and must wait to get 
                     1 byte: 1 if the file `log.tail` is in use (see `tail.py`)
 
 A disk that has lost a write returns a stale record: the earlier version, whose own checksum is
-valid. Therefore the records are also checked against each other (decision 14):
+valid. Therefore the records are also checked against each other (decision "Linked checksums"):
 
 - A block's checksum is in the next block, and that of the last block is in `state`.
 - `state` has the sum of the checksums of all other records in `meta` except `format`.

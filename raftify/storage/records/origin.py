@@ -1,11 +1,11 @@
-"""Detection of log directories that were copied or restored from a backup (decision 21).
+"""Detection of log directories that were copied or restored from a backup.
 
 A node must not continue with an old copy of its log, because the votes and entries that it has
 acknowledged after the copy are missing. All checksums in a copy are valid. But a copied file gets a
 new inode number and birth time. So the log stores both values of the small file `ORIGIN`, and
 `is_copy` compares them with the file at each start. A directory whose `ORIGIN` is missing also
 counts as a copy, but one with an uninitialized log never does. This module only detects a copy.
-`cluster/open_store.py` decides what happens then.
+`cluster/open_store.py` decides what happens then. See the decision "Detecting copies".
 
 The comparison alone would miss `cp -r backup/. data/`, because an overwritten file keeps both
 values. So a start also replaces the file (`replace_origin`), unless the disk is full. For example,

@@ -1,4 +1,4 @@
-"""The tail file, which makes an append durable with one flush (decision 46).
+"""The tail file, which makes an append durable with one flush (decision "The tail file").
 
 An LMDB transaction needs two flushes, which are the main cost of a write. So a plain append, which
 changes no term, vote, membership or snapshot and replaces no entry, becomes a numbered tail record

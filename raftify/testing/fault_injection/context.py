@@ -339,7 +339,7 @@ class RunContext:
 
         Only then may another node change its address. If two nodes have wrong addresses of each
         other, they can reconnect only through a third one, and some failures would need an operator
-        (decision 11).
+        (decision "Addresses in each call").
         """
         nodes = self.cluster.nodes
         # Checks the durable state, because a power failure discards newer addresses.

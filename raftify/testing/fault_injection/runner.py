@@ -407,9 +407,10 @@ def _cannot_learn_of_removal(node: SimulatedNode, membership: Membership) -> boo
     """Return True if `node`, which is not a member, may never be notified of its removal.
 
     It stops only after more than half of the other voters in its own membership have rejected it
-    (decision 12). That is impossible if too few of them are still members at the address that the
-    node knows, or if the node never was a member. The node also ignores members whose store id it
-    does not know, because it cannot verify their rejections (decision 24).
+    (decision "Stopping a removed node"). That is impossible if too few of them are still members at
+    the address that the node knows, or if the node never was a member. The node also ignores
+    members whose store id it does not know, because it cannot verify their rejections
+    (decision "Proof of membership").
     """
     known, contacts = node.runtime.state.membership, node.runtime.storage.known_store_ids()
     others = known.member_ids() - {node.id}

@@ -211,13 +211,13 @@ class SyncBeforeSend(Invariant):
 class ReportedCommitIsDurable(LogInvariant):
     """A follower reports a commit index only if the membership up to this index is durable.
 
-    Decision 7: the leader uses the `commit` field of responses to decide whether a quorum has
-    persisted a removal. The removed node may then stop. If the others lost the removal in a crash,
-    they would need its vote (etcd#10563). The check compares the reported commit index with the
-    membership that would survive a crash.
+    Decision "Durable membership": the leader uses the `commit` field of responses to decide whether
+    a quorum has persisted a removal. The removed node may then stop. If the others lost the removal
+    in a crash, they would need its vote (etcd#10563). The check compares the reported commit index
+    with the membership that would survive a crash.
     """
 
-    cites = "decision 7; etcd#10563"
+    cites = 'decision "Durable membership"; etcd#10563'
 
     def on_send(self, node: NodeView, message: Message) -> None:
         configurations = self.tracker.committed.configurations

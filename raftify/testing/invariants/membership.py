@@ -87,9 +87,10 @@ def _starts_change(entry: Entry) -> bool:
 class ConfigurationFollowsLog(LogInvariant):
     """The active configuration of a node follows from its committed log.
 
-    Raft thesis 4.1 and 5.1 (a snapshot contains the configuration of its index); decision 2. The
-    configuration must be that of an index between the delivered index and the commit index. After a
-    restart it can be ahead of the delivered index, because it is persisted.
+    Raft thesis 4.1 and 5.1 (a snapshot contains the configuration of its index); decision
+    "Membership before apply". The configuration must be that of an index between the delivered
+    index and the commit index. After a restart it can be ahead of the delivered index, because it
+    is persisted.
 
     A node that does not belong to its configuration is not checked: a node whose removal was
     confirmed by the others records it without the entry, so that it knows it after a restart.

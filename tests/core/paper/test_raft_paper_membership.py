@@ -1,6 +1,7 @@
 """Section 6 of the extended Raft paper, and the thesis on membership, transfers and clients.
 
-Nodes use the configuration that they have applied, not the latest one in their log (decision 2).
+Nodes use the configuration that they have applied, not the latest one in their log (decision
+"Membership before apply").
 """
 
 from __future__ import annotations

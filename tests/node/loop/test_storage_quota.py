@@ -1,4 +1,7 @@
-"""The storage quota (decision 25): a client that writes without end stops no node."""
+"""The storage quota: a client that writes without end stops no node.
+
+See the decision "The storage quota".
+"""
 
 from __future__ import annotations
 

@@ -420,7 +420,8 @@ class RemovalChecker(Observer):
         return None if node.id != node_id or self._is_lost(node_id) else node.disk.membership
 
     def _fail(self, reason: str) -> None:
-        raise InvariantFailure("RemovalPersisted", "decisions 7, 12", reason)
+        cites = 'decisions "Durable membership" and "Stopping a removed node"'
+        raise InvariantFailure("RemovalPersisted", cites, reason)
 
 
 def _is_majority(node_ids: Collection[int], voters: Collection[int]) -> bool:

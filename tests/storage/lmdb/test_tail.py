@@ -1,4 +1,7 @@
-"""The tail file after a crash: each single damage is repaired or stops the node (decision 46)."""
+"""The tail file after a crash: each single damage is repaired or stops the node.
+
+See the decision "The tail file".
+"""
 
 from __future__ import annotations
 

@@ -53,7 +53,7 @@ from tests.robustness.simulation.core.core_log import DurableLog, StoredLog
 _EVENTS, _MAX_ROUNDS = 4000, 3000
 #: The oldest messages are lost if there are more.
 _MAX_MESSAGES = 100
-#: They check the stored membership, which only the runtime has (decision 7).
+#: They check the stored membership, which only the runtime has (decision "Durable membership").
 _RUNTIME_INVARIANTS = (ReportedCommitIsDurable, SnapshotHasDurableMembership)
 
 
@@ -244,7 +244,8 @@ class CoreNode:
         for _ in range(count):
             entry = self._to_apply.popleft()
             if entry.entry_type is not EntryType.NORMAL:
-                # After a crash, the node must not lead with the previous membership (decision 7).
+                # After a crash, the node must not lead with the previous membership (decision
+                # "Durable membership").
                 self.disk.log.set_hard_state(replace(self.disk.hard_state, commit=entry.index))
                 try:
                     self.raw.apply_conf_change(decode_change(entry))
