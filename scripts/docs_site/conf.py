@@ -12,7 +12,7 @@ from sphinx.util.logging import getLogger
 
 import raftify
 from raftify import exports
-from scripts.docs_site import docstrings
+from scripts.docs_site import docstrings, sessions
 
 # autodoc reads the comments of attributes from the file of the module that a class reports.
 vars(exports)["report_as_public"] = lambda *_: None
@@ -35,7 +35,7 @@ html_show_copyright = False
 smartquotes = False  # it would turn --option into a dash
 myst_heading_anchors = 6
 myst_enable_extensions = ["alert", "deflist"]
-copybutton_exclude = ".gp, .go"  # the prompts and the output of commands
+copybutton_exclude = ", ".join(f".{name}" for name in sessions.NOT_COPIED)
 highlight_language = "text"
 suppress_warnings = ["misc.highlighting_failure"]
 
@@ -82,7 +82,17 @@ def _repair_signature(*event: Any) -> tuple[str | None, ...]:
     )
 
 
+def _check_copies(_app: object, page: str, _template: str, context: Any, _tree: object) -> None:
+    """Fail the build if the button of a block would copy anything but the commands of the block."""
+    context["body"] = sessions.omit_line_ends(context.get("body", ""))
+    for commands, copied in sessions.copied_texts(context["body"]):
+        if copied != commands:
+            getLogger(__name__).warning("%s: the site copies %r as %r", page, commands, copied)
+
+
 def setup(app: Any) -> None:
+    app.add_lexer("console", sessions.SessionLexer)
+    app.connect("html-page-context", _check_copies)
     app.connect("source-read", _draw_diagrams)
     app.connect("autodoc-process-signature", _repair_signature)
     app.connect("autodoc-process-docstring", _convert_docstring, priority=400)  # before napoleon
