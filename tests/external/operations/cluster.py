@@ -17,11 +17,7 @@ from pathlib import Path
 
 import raftify
 from tests.external.operations.machines import DEPLOY, KEY_SET_FILE, ROOT, STORE_FILE, Site
-from tests.external.operations.runbooks import (
-    BY_NAME,
-    DEPLOYMENT,
-    check_output,
-)
+from tests.external.operations.runbooks import DEPLOYMENT, check_output, runbook_named
 
 _SSH = """
 cd "$MACHINE/../$1" || exit 255
@@ -40,7 +36,7 @@ _GUIDE = DEPLOYMENT.read_text()
 
 def exports(name: str, variables: Mapping[str, str]) -> str:
     """Return the assignments before a runbook, with `variables` in place of its examples."""
-    values = BY_NAME[name].variables | dict(variables)
+    values = runbook_named(name).variables | dict(variables)
     return "".join(f'export {key}="{value}"\n' for key, value in values.items())
 
 
@@ -82,13 +78,13 @@ class Cluster:
     ) -> str:
         """Run the steps of a runbook, and compare their output with the page. Return all of it."""
         nodes, output = variables.pop("NODES", ""), ""
-        for step in BY_NAME[name].steps[part]:
+        for step in runbook_named(name).steps[part]:
             command, shown = step.command, step.shown
             if force:
                 command = command.replace("--history", "--force --history")
             for key in variables.keys() & {"NODE", "BACKUP", "TARGET"}:
                 names = " ".join(sorted(variables[key].split()))
-                shown = shown.replace(BY_NAME[name].variables[key], names)
+                shown = shown.replace(runbook_named(name).variables[key], names)
             printed = self.shell(exports(name, variables) + command, nodes=nodes)
             check_output(printed, shown)
             output += printed
@@ -98,7 +94,7 @@ class Cluster:
         self, name: str, before: str = "", settings: str = "", **variables: str
     ) -> str:
         """Paste all steps, although one fails. Return the output of that one."""
-        steps, nodes = BY_NAME[name].steps, variables.pop("NODES", "")
+        steps, nodes = runbook_named(name).steps, variables.pop("NODES", "")
         commands = "".join(f"{step.command}; echo '<end>'\n" for step in steps)
         script = f"{before}\n{exports(name, variables)}{commands}"
         outputs = self.shell(script, nodes=nodes, settings=settings).split("<end>\n")[:-1]
@@ -138,7 +134,7 @@ class Cluster:
 
     def build_wheel(self, runbook: str) -> str:
         """Build the checkout as the release that a runbook names. Returns its version."""
-        version = BY_NAME[runbook].variables["WHEEL"].split("-")[1]
+        version = runbook_named(runbook).variables["WHEEL"].split("-")[1]
         source = self.site.root / version
         # Another run of pytest can rename files in these folders during the copy.
         bytecode = shutil.ignore_patterns("__pycache__")

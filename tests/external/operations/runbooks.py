@@ -1,20 +1,27 @@
-"""Reads the steps of the runbooks and of the installation from their pages."""
+"""Reads the steps of the runbooks and of the installation from the built site.
+
+An operator copies each step with the button of its block. So the tests run the text that this
+button puts into the clipboard, and not that of the Markdown file.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import re
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
+from tests.external.operations.browser import open_page
 from tests.external.operations.machines import ROOT
+from tests.external.operations.manual import CopiedBlock, copy_blocks
 from tests.support.pages import is_shown
 from tests.support.programs import without_fork_notices
 
 RUNBOOKS = ROOT / "docs/runbooks"
 DEPLOYMENT = ROOT / "docs/operations/deployment.md"
 
-_BLOCK = re.compile(r"(?ms)^```(sh|console)\n(.*?)^```$")
-_STEP = re.compile(r"(?m)^(?:\$ )?(\./step ([\w-]+) (\d+) '[^']*')\n")
+_STEP = re.compile(r"(?m)^(\./step ([\w-]+) (\d+) '[^']*')$")
 _EXPORT = re.compile(r'(?m)^export (\w+)="(.*?)"')
 #: Warnings and reports of the progress. They depend on the speed of the machine.
 _NOISE = re.compile(r"(?m)^(?:warning: .*|.* \(\d+ s\))\n")
@@ -37,32 +44,48 @@ class Runbook:
     steps: list[Step]
 
 
-def _read_runbooks() -> dict[str, Runbook]:
+@cache
+def _shell_blocks() -> dict[Path, list[CopiedBlock]]:
+    """Return the blocks with commands, by page."""
+
+    async def copy() -> dict[Path, list[CopiedBlock]]:
+        async with open_page() as page:
+            sources = (*RUNBOOKS.glob("*.md"), DEPLOYMENT)
+            return {source: await copy_blocks(page, source) for source in sources}
+
+    return {
+        source: [block for block in blocks if block.language in ("sh", "console")]
+        for source, blocks in asyncio.run(copy()).items()
+    }
+
+
+@cache
+def all_runbooks() -> dict[str, Runbook]:
+    """Return the runbooks by the name in their steps. The first call builds the site."""
     runbooks: dict[str, Runbook] = {}
-    for page in (*RUNBOOKS.glob("*.md"), DEPLOYMENT):
+    for blocks in _shell_blocks().values():
         variables: dict[str, str] = {}
-        for language, text in _BLOCK.findall(page.read_text()):
-            variables |= _EXPORT.findall(text)
-            for found in _STEP.finditer(text):
-                command, name, number = found.groups()
-                shown = text[found.end() :] if language == "console" else f"...{number} is done."
+        for block in blocks:
+            variables |= _EXPORT.findall(block.copied)
+            for command, name, number in _STEP.findall(block.copied):
+                shown = block.output if block.language == "console" else f"...{number} is done."
                 runbook = runbooks.setdefault(name, Runbook(variables, []))
                 runbook.steps.append(Step(int(number), command, shown))
                 variables = {}
     return runbooks
 
 
+def runbook_named(name: str) -> Runbook:
+    return all_runbooks()[name]
+
+
 def plain_commands(page: Path) -> list[tuple[str, str]]:
     """Return each command of a page that does not use `step`, with its shown output."""
-    blocks = _BLOCK.findall(page.read_text())
-    texts = [text for language, text in blocks if language == "console" and "./step" not in text]
-    return [(text[2:].partition("\n")[0], text.partition("\n")[2]) for text in texts]
+    sessions = (block for block in _shell_blocks()[page] if block.language == "console")
+    return [(block.copied, block.output) for block in sessions if "./step" not in block.copied]
 
 
 def check_output(printed: str, shown: str) -> None:
     """Compare the output of a command with its page."""
     text = _NOISE.sub("", without_fork_notices(printed))
     assert is_shown(text, shown), f"the page shows:\n{shown}\nbut the output is:\n{printed}"
-
-
-BY_NAME = _read_runbooks()

@@ -1,0 +1,33 @@
+"""The built site of the manual in Chromium."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.docs.pages.blocks import PAGES, blocks_of
+from tests.external.operations.browser import open_page
+from tests.external.operations.manual import copy_blocks
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
+
+
+def commands_of(session: str) -> str:
+    """Return the lines of a `console` block that a reader types."""
+    typed: list[str] = []
+    for line in session.splitlines():
+        if typed and typed[-1].endswith("\\"):
+            typed.append(line)
+        elif line.startswith("$ "):
+            typed.append(line.removeprefix("$ "))
+    return "\n".join(typed)
+
+
+async def test_each_button_copies_the_commands_or_the_whole_block() -> None:
+    async with open_page() as page:
+        for source in PAGES:
+            blocks = await copy_blocks(page, source)
+            written = blocks_of(source.read_text(encoding="utf-8"))
+            commands = [commands_of(block.text) for block in written if block.language == "console"]
+            assert [block.copied for block in blocks if block.language == "console"] == commands
+            for block in blocks:
+                assert block.language == "console" or f"{block.copied}\n" == block.shown, source
