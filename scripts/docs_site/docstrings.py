@@ -18,6 +18,8 @@ _FILE_LIST = re.compile(r"(?m)(?:^\w+(?:\.py|/)  +\S.*\n+)+")
 #: The items of a section, with their further lines.
 _ITEMS = re.compile(r"(?m)^(?:Args|Attributes|Raises):\n((?: .*\n?)*)")
 _ITEM = re.compile(r"    \*{0,2}[\w.]+(, \*{0,2}[\w.]+)*: \S")
+#: The path of a page of the manual, also in backticks. The groups are its name and an anchor.
+PAGE_PATH = re.compile(r"`?\bdocs/([\w/-]+)\.md(#[\w-]+)?`?")
 #: The kinds of objects whose docstring can begin with a type and a colon.
 _VALUES = ("attribute", "data", "property")
 
@@ -32,6 +34,7 @@ def convert(kind: str, name: str, text: str) -> str:
         text = f": {text}"  # napoleon would show the words before the first colon as the type
     text = text.replace("\nExample:\n", "\nExample:\n\n")
     text = text.replace("`~`", "``~``")  # a link omits this character
+    text = PAGE_PATH.sub(lambda path: f":doc:`/{path[1].replace('README', 'index')}`", text)
     text = _FILE_LIST.sub(lambda files: textwrap.indent(files[0], "    "), text)
     return _CODE_BLOCK.sub(r"\1.. code-block:: default\n\n", text)
 

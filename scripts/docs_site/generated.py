@@ -22,6 +22,7 @@ from raftify import Config, RaftConfig, TlsConfig
 from raftify.cli.main import make_parser
 from raftify.cli.options import EPILOG, add_connection
 from raftify.monitoring.prometheus import METRICS
+from scripts.docs_site.docstrings import PAGE_PATH
 
 _ROOT = Path(__file__).resolve().parents[2]
 _MARKER = re.compile(r"(?m)^<!-- generated: (.+) -->$")
@@ -48,7 +49,7 @@ def _paragraph(text: str) -> str:
     text = " ".join(text.split())
     text = _OPTION.sub(lambda found: f"`{found[1]}`" if found[1] else found[0], text)
     text = re.sub(r"^- ", "`-` ", text)  # it would begin a list
-    return re.sub(r"\bdocs/[\w/-]+\.md", r"[](../../\g<0>)", text)
+    return PAGE_PATH.sub(r"[](../\1.md\2)", text)
 
 
 def _definition(term: str, text: str) -> str:

@@ -25,5 +25,18 @@ def test_a_list_of_files_becomes_one_block() -> None:
     assert text == "Text.\n\n.. code-block:: default\n\n    a.py   first\n\n    b/     second\n"
 
 
+@pytest.mark.parametrize(
+    ("path", "page"),
+    [
+        ("docs/reference/limits.md", "reference/limits"),
+        ("`docs/reference/limits.md`", "reference/limits"),
+        ("docs/reference/limits.md#remembered-calls", "reference/limits"),
+        ("docs/runbooks/README.md", "runbooks/index"),
+    ],
+)
+def test_the_path_of_a_page_becomes_a_link(path: str, page: str) -> None:
+    assert convert("method", "name", f"See {path}.") == f"See :doc:`/{page}`."
+
+
 def test_an_exported_constant_has_its_comment() -> None:
     assert "No limit" in convert("data", "raftify.core.NO_LIMIT", str(int.__doc__))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.docs.pages.blocks import PAGES, blocks_of
 from tests.external.operations.browser import open_page
-from tests.external.operations.manual import copy_blocks
+from tests.external.operations.manual import built_site, copy_blocks
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
@@ -31,3 +33,12 @@ async def test_each_button_copies_the_commands_or_the_whole_block() -> None:
             assert [block.copied for block in blocks if block.language == "console"] == commands
             for block in blocks:
                 assert block.language == "console" or f"{block.copied}\n" == block.shown, source
+
+
+async def test_the_api_reference_links_to_the_pages_that_it_names() -> None:
+    for path in (built_site() / "api").glob("*.html"):
+        assert not re.findall(r"\bdocs/[\w/-]+\.md|:doc:", path.read_text(encoding="utf-8")), path
+    async with open_page() as page:
+        await page.goto((built_site() / "api/raftify.monitoring.html").as_uri())
+        await page.click("article a[href$='operations/monitoring.html']")
+        assert page.url == (built_site() / "operations/monitoring.html").as_uri()
