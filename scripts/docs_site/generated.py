@@ -37,6 +37,11 @@ _RARE_SETTINGS = {
     "max_pending_requests", "max_send_queue_bytes", "max_message_bytes", "max_connections",
     "max_client_calls",
 }  # fmt: skip
+#: The settings of `Config` that are tables. Each of their settings has its own variable.
+_TABLES: dict[str, type] = {"raft_config": RaftConfig, "tls": TlsConfig}
+#: The start of the environment variables of each class.
+_PREFIXES = {kind: f"RAFTIFY_{name.upper()}__" for name, kind in _TABLES.items()}
+_PREFIXES[Config] = "RAFTIFY_"
 
 
 def insert_lists(page: str) -> str:
@@ -112,7 +117,7 @@ def _syntax(action: argparse.Action) -> str:
 
 
 def _settings(kind: type[Config | RaftConfig | TlsConfig], *, rare: bool = False) -> Iterator[str]:
-    """Describe the common or the rare fields of `kind`.
+    """Describe the common or the rare fields of `kind`, each with its environment variable.
 
     Raises:
         ValueError: the docstring of `kind` does not have exactly its fields.
@@ -126,7 +131,12 @@ def _settings(kind: type[Config | RaftConfig | TlsConfig], *, rare: bool = False
         if (names[0] in _RARE_SETTINGS) != rare:
             continue
         term = ", ".join(f"`{name}`{_default(by_name[name])}" for name in names)
-        yield _definition(term, text[0].upper() + text[1:])
+        definition = _definition(term, text[0].upper() + text[1:])
+        if names[0] in _TABLES:
+            yield definition
+        else:
+            variables = ", ".join(f"`{_PREFIXES[kind]}{name.upper()}`" for name in names)
+            yield f"{definition}\n\n  In the environment: {variables}"
 
 
 def _default(field: Field[object]) -> str:

@@ -4,5 +4,10 @@ document.addEventListener("DOMContentLoaded", () => {
   DOCUMENTATION_OPTIONS.SHOW_SEARCH_SUMMARY = location.protocol !== "file:";
   // Pages for the developers of raftify come last.
   const bonus = { internals: -3 };
-  Scorer.score = ([page, , , , score]) => score + (bonus[page.split("/")[0]] ?? 0);
+  // Each setting has a variable. These come last, too, unless the reader searches for a variable.
+  const wantsVariable = /raftify_/i.test(new URLSearchParams(location.search).get("q"));
+  Scorer.score = ([page, title, , , score]) => {
+    if (title.startsWith("RAFTIFY_")) return wantsVariable ? score + 10 : 0;
+    return score + (bonus[page.split("/")[0]] ?? 0);
+  };
 });

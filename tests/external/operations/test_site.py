@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from playwright.async_api import expect
 
 from tests.docs.pages.blocks import PAGES, blocks_of
 from tests.external.operations.browser import open_page
@@ -42,3 +43,26 @@ async def test_the_api_reference_links_to_the_pages_that_it_names() -> None:
         await page.goto((built_site() / "api/raftify.monitoring.html").as_uri())
         await page.click("article a[href$='operations/monitoring.html']")
         assert page.url == (built_site() / "operations/monitoring.html").as_uri()
+
+
+@pytest.mark.parametrize(
+    ("variable", "text"),
+    [
+        ("RAFTIFY_SNAPSHOT_ENTRIES", "snapshot_entries"),
+        ("RAFTIFY_MAX_CONNECTIONS", "max_connections"),
+        ("RAFTIFY_RAFT_CONFIG__ELECTION_TICK", "election_tick"),
+        ("RAFTIFY_TLS__CA_CERT", "ca_cert"),
+        ("RAFTIFY_SECRET", "secret"),
+        ("RAFTIFY_SECRET_FILE", "RAFTIFY_SECRET_FILE"),
+        ("RAFTIFY_ADDRESS", "RAFTIFY_ADDRESS"),
+    ],
+)
+async def test_the_search_leads_to_the_description_of_a_variable(variable: str, text: str) -> None:
+    async with open_page() as page:
+        await page.goto(f"{(built_site() / 'search.html').as_uri()}?q={variable}")
+        first = page.locator("ul.search a").first
+        await expect(first).to_have_text(variable)
+        await first.click()
+        target = page.locator(f"#{variable}")
+        await expect(target).to_be_in_viewport()
+        await expect(target.locator("..")).to_contain_text(text)
