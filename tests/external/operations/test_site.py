@@ -9,7 +9,7 @@ from playwright.async_api import expect
 
 from tests.docs.pages.blocks import PAGES, blocks_of
 from tests.external.operations.browser import open_page
-from tests.external.operations.manual import built_site, copy_blocks
+from tests.external.operations.manual import built_site, copy_blocks, url_of
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
@@ -66,3 +66,18 @@ async def test_the_search_leads_to_the_description_of_a_variable(variable: str, 
         target = page.locator(f"#{variable}")
         await expect(target).to_be_in_viewport()
         await expect(target.locator("..")).to_contain_text(text)
+
+
+async def test_each_page_and_each_sentence_of_a_table_fits_a_phone() -> None:
+    # A table of numbers keeps its columns.
+    narrow_cells = r"""cells => cells
+        .filter(cell => cell.innerText.length > 40)
+        .filter(cell => ![...cell.parentNode.cells].some(c => /^[\d.,]+( \S+)?$/.test(c.innerText)))
+        .filter(cell => cell.clientWidth < 250 || cell.getBoundingClientRect().right > innerWidth)
+        .map(cell => cell.innerText)"""
+    async with open_page() as page:
+        await page.set_viewport_size({"width": 360, "height": 700})
+        for url in (*map(url_of, PAGES), (built_site() / "api/raftify.html").as_uri()):
+            await page.goto(url)
+            assert await page.locator("article td").evaluate_all(narrow_cells) == [], url
+            assert await page.evaluate("document.documentElement.scrollWidth") <= 360, url
