@@ -231,16 +231,11 @@ class NodeParts:
             )
         return coroutines
 
-    def _publish_pause(self) -> None:
-        state = self.context.state
-        state.pause = str(state.condition.hindrance or "")
-
     def _calls_of_a_tick(self) -> Sequence[Callable[[], None]]:
         return (
             self.context.queue.put_tick,
             self.apply.applier.on_tick,
             self.apply.failed_entries.on_tick,
-            self._publish_pause,
             self.snapshots.manager.on_tick,
             self.snapshots.at_stop.on_tick,
             self.cluster.own_membership.on_tick,

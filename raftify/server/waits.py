@@ -93,7 +93,7 @@ class NodeWaits:
         """Repeat the checks. If this state may miss writes, let the reads wait or fail instead."""
         state = self._state
         has_leader = state.is_leader or (state.leader_id and not self._raw.is_leader_silent)
-        if not has_leader or state.pause or state.refuses_reads:
+        if not has_leader or state.is_paused or state.refuses_reads:
             self.wake_all()
         for waits in self._all:
             waits.on_tick()

@@ -335,7 +335,6 @@ def test_the_best_follower_wins_although_its_first_request_has_met_a_lease(advan
             best.runtime.context.raw.raft.priority = 5
         elif advantage == "health":
             other.runtime.state.condition.begin_pause("is paused", "Wait")
-            other.runtime.state.pause = "is paused"
         else:
             cluster.network.cut(leader.name, other.name)
             await leader.raft.propose(b"only on one follower")

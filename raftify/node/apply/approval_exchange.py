@@ -111,8 +111,6 @@ class ApprovalExchange:
         approvals.on_progress(term, processed, is_leader=is_leader, was_elected=has_role)
         if approvals.led_term != led_term:
             self._notes.on_term()
-        committed = raw.committed
-        state.applicable = committed if has_role else min(committed, approvals.approved)
         self._limit = min(approvals.limit, self._limit) if is_writing else approvals.limit
         self._applier.apply_up_to(self._limit)
 

@@ -115,7 +115,7 @@ class Leadership:
         state = self._state
         proposals = self._requests.proposals
         now = asyncio.get_running_loop().time()
-        is_undoing = state.condition.is_undoing and not state.pause
+        is_undoing = state.condition.is_undoing and not state.is_paused
         if state.applied != self._applied or not proposals or is_undoing:
             self._applied = state.applied
             self._applied_time = now
