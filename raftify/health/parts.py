@@ -47,7 +47,7 @@ class HealthParts:
         )
         self.monitor = HealthMonitor(context, apply, loop.writer, quota, clock)
         self.metrics = MetricsCollector(context, self.monitor)
-        self.readiness = Readiness(context, leader, self.metrics, self.monitor)
+        self.readiness = Readiness(context, leader, self.metrics)
         self.timeline = NodeTimeline(context)
         self.probes = HealthProbes(
             context,
