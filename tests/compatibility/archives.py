@@ -2,6 +2,7 @@
 
 early-format-1  written by commit 54fb413d; see scripts/generate/release_data.py
 format-1        the same for commit 156cbd9c, which is release 0.3.0
+format-2        the same for raftify 0.4.0
 0.3.0           one small node with its report; see test_old_node.py
 development     still earlier commits, and removed add-ons; see test_unsupported.py
 """
@@ -21,6 +22,7 @@ HASHES = {
     "development": "a01ec32ae110df82a2c4269b9faca65580f55381594749b1073555d4d07c1828",
     "early-format-1": "ae4adfe467a346230fa13a3d109c4b1a4b06767f3392043fe773f8ddf0968fd5",
     "format-1": "fdcfcca91926ee84d6a51aa3c53cab1871e076acef91288601c4950463d977dc",
+    "format-2": "43675cdf068a73217415938743bc8419b89d73842df835cecd8b2995117a916a",
 }
 #: The wall clock while an archive is written.
 WRITTEN = datetime(2026, 1, 1, tzinfo=UTC)

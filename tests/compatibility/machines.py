@@ -186,6 +186,27 @@ if hasattr(raftify, "DataclassStateMachine"):
 
     CLASSES |= {"dataclass": InMemory, "sqlite": InSqlite}
 
+if "uuid4" in vars(AbstractStateMachine):
+
+    class Stamped(Typed):
+        """Its digest has the time and a random id of each entry, so it checks their replay."""
+
+        def __init__(self):
+            super().__init__()
+            self.stamps = []
+
+        def add(self, word):
+            super().add(word)
+            self.stamps.append(f"{self.now.isoformat()} {self.uuid4()} {self.random.random()}")
+
+        def snapshot(self):
+            return json.dumps([self.words, self.stamps]).encode()
+
+        def restore(self, data):
+            self.words, self.stamps = json.loads(data)
+
+    CLASSES["stamped"] = Stamped
+
 
 def class_of(kind, version):
     return type(CLASSES[kind].__name__, (CLASSES[kind],), {"machine_version": version})
