@@ -2,7 +2,8 @@
 
 The check reads each value of an entry, and can run its `__post_init__`. For several megabytes, that
 takes tenths of a second, in which the event loop could send no heartbeat. So a large proposal is
-checked on the thread of the state machine.
+checked on a thread. That is not the thread of the state machine: behind a stuck query, the check
+would keep all writes out of the log, and the leader would see no reason to give up its role.
 
 Example: the queue has the proposals A, B and C, and B has 5 MB. The first iteration of ReadyLoop
 checks and appends A, and starts the check of B. The end of that check wakes the loop, which appends
@@ -22,6 +23,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
 
+from raftify.concurrency.threads import SerialExecutor
 from raftify.entries.typed import EntryClasses
 from raftify.errors import ProposalTooLarge, RaftifyError, UnsupportedCommand
 from raftify.errors.text import short_line
@@ -60,7 +62,7 @@ class Admission:
     ) -> None:
         self._state = context.state
         self._queue = context.queue
-        self._thread = context.executors.machine
+        self._thread = context.executors.checker
         self._max_proposal_bytes = context.config.max_proposal_bytes
         self._releases = releases
         self._refuse = refuse
@@ -87,9 +89,11 @@ class Admission:
                 continue  # its `encode` has made the same check
             if clock() > end and position:
                 return position
-            if len(data) <= _LARGE_BYTES:
+            if future.done():
+                continue  # it will not be appended
+            if len(data) <= _LARGE_BYTES or self._thread is None:
                 outcome = _check(classes, data, schemas)
-            elif (result := self._check_on_thread(classes, data, schemas)) is None:
+            elif (result := self._check_on(self._thread, classes, data, schemas)) is None:
                 return position
             else:
                 outcome = result
@@ -108,8 +112,8 @@ class Admission:
         if not (self._queue.proposals or self.is_waiting):
             self._large = None
 
-    def _check_on_thread(
-        self, classes: EntryClasses, data: bytes, schemas: bytes
+    def _check_on(
+        self, thread: SerialExecutor, classes: EntryClasses, data: bytes, schemas: bytes
     ) -> _Outcome | None:
         """Return the outcome for `data` if it is known. Otherwise see to its check."""
         if self.is_waiting:
@@ -117,7 +121,7 @@ class Admission:
         large, self._large = self._large, None
         if large is not None and large.data is data and large.schemas == schemas:
             return large.outcome.result()
-        outcome = self._thread.run(_check, classes, data, schemas)
+        outcome = thread.run(_check, classes, data, schemas)
         outcome.add_done_callback(lambda _: self._queue.wake())
         self._large = _LargeCheck(data, schemas, outcome)
         return None

@@ -8,6 +8,7 @@ import pytest
 
 from raftify import AbstractLogEntry, DataclassStateMachine, Raft
 from raftify.errors import Overloaded, RaftifyError, UnsupportedCommand
+from raftify.health.report import last_entries
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real
@@ -47,6 +48,11 @@ class Notes(DataclassStateMachine):
     async def apply(self, entry):
         self.names.append(entry.name)
 
+    def query(self, data):
+        gate.reached.set()
+        assert gate.open.wait(20)
+        return b""
+
 
 def foreign(name, size=1):
     return b'{"Note": {"name": "%b", "text": "%b"}}' % (name.encode(), b"x" * size)
@@ -84,3 +90,15 @@ async def test_the_check_of_an_expired_proposal_counts_for_no_other_one(raft):
     gate.open.set()
     await following
     assert await raft.read(lambda notes: notes.names) == ["small", "next"]
+
+
+async def test_a_stuck_query_keeps_no_large_proposal_out_of_the_log(raft):
+    """The leader gives up its role only if committed entries wait for its state machine."""
+    query = asyncio.create_task(raft.query(b""))
+    assert await asyncio.to_thread(gate.reached.wait, 20)
+    write = asyncio.create_task(raft.propose(foreign("large", LARGE + 1)))
+    await raft.wait(10).until(
+        lambda _: any(e.size > LARGE for e in last_entries(raft._node.storage))
+    )
+    gate.open.set()
+    await asyncio.gather(query, write)
