@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import count, repeat
+from itertools import repeat
 from typing import Final, Generic, TypeVar
 
 from raftify.errors import (
@@ -83,14 +83,14 @@ class EntryWaiters(Generic[T]):
             return None
         if wanted_term == term:
             return future
-        future.set_exception(self._replaced(wanted_term, term))
+        future.set_exception(self._replaced(index, wanted_term, term))
         return None
 
     def resolve_all(self, term: int, index: int, results: Sequence[T]) -> None:
-        """Pass the results of the consecutive entries from `index` on; see `pop`."""
-        waiters = map(self._waiters.pop, count(index), repeat(None))
-        for result, waiter in zip(results, waiters, strict=False):
-            if waiter is None:
+        """Pass the results of the consecutive entries from `index` on. A quicker `pop` for each."""
+        pop = self._waiters.pop
+        for position, result in enumerate(results, index):
+            if (waiter := pop(position, None)) is None:
                 continue
             wanted_term, future, _ = waiter
             if future.done():
@@ -98,12 +98,12 @@ class EntryWaiters(Generic[T]):
             if wanted_term == term:
                 future.set_result(result)
             else:
-                future.set_exception(self._replaced(wanted_term, term))
+                future.set_exception(self._replaced(position, wanted_term, term))
 
-    def _replaced(self, wanted_term: int, term: int) -> ProposalDropped:
+    def _replaced(self, index: int, wanted_term: int, term: int) -> ProposalDropped:
         return ProposalDropped(
-            f"the {self._kind} of term {wanted_term} was replaced by an entry of term {term}; it "
-            "will never take effect"
+            f"the {self._kind} at index {index} of term {wanted_term} was replaced by an entry of "
+            f"term {term}; it will never take effect"
         )
 
     def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
