@@ -33,7 +33,7 @@ class StampMissing(ConfigError):
 
 
 class AppliedStamps:
-    """The stamp of the state, and those in the batch that is applied next."""
+    """The stamp of the state, and those in the batch that is applied next. The runner sets both."""
 
     def __init__(self) -> None:
         #: The last stamp of the applied entries. A snapshot stores it.

@@ -59,8 +59,9 @@ class PeerActivity:
         if node_id in self._is_connected:
             self._is_connected[node_id] = False
 
-    def record_handshake(self, node_id: int) -> None:
+    def record_handshake(self, node_id: int, feature_level: int) -> None:
         """Record a member's handshake."""
+        self.feature_levels[node_id] = feature_level
         if not self.is_reachable(node_id):
             # The member may have restarted. If it is still stopping, its next response says so.
             self.stopping.discard(node_id)
@@ -69,6 +70,24 @@ class PeerActivity:
     def record_release(self, node_id: int, release: Release) -> None:
         self.arrivals += self.releases.get(node_id) != release
         self.releases[node_id] = release
+
+    def record_snapshot_end(self, node_id: int) -> None:
+        self.snapshot_ends[node_id] = asyncio.get_running_loop().time()
+
+    def forget_snapshot_end(self, node_id: int) -> None:
+        """Record that another transfer to the member begins."""
+        self.snapshot_ends.pop(node_id, None)
+
+    def record_probe(self, node_id: int, now: float) -> None:
+        self.last_probes[node_id] = now
+
+    def record_probing(self, now: float) -> None:
+        """Record that this node sends probes."""
+        self.probing_since = self.probing_since or now
+
+    def forget_probing(self) -> None:
+        """Record that this process was frozen, so that missing probes prove nothing."""
+        self.probing_since = None
 
     def record_answer(self, node_id: int) -> None:
         """Record that a member has answered a probe."""

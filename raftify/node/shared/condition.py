@@ -86,7 +86,8 @@ class StateCondition:
     """The condition of one node's state. It does no I/O, and any thread can read it."""
 
     def __init__(self) -> None:
-        # Only the methods of this class change these. The applier and its runner call them.
+        # Only the methods of this class change these. The applier and the runner call them. A read
+        # that has changed the state enters DIRTY, and `RecentCalls` voids the results at a start.
         self.phase = Phase.INTACT
         self.pause: Pause | None = None
         #: No caller may get a remembered result of an entry up to this index. This process has not

@@ -28,7 +28,11 @@ class NodeSetup:
 
 @dataclass(slots=True)
 class StartState:
-    """How far this node is in finding its cluster. Only its methods change it."""
+    """How far this node is in finding its cluster. Only its methods change it.
+
+    `ClusterBootstrap` calls them. A node can also learn of its cluster from `join_cluster`, or from
+    the first snapshot that the ready loop receives.
+    """
 
     #: The UID of the cluster that this node joins, until its membership has one.
     joining_cluster_uid: str = ""

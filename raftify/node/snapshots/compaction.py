@@ -49,7 +49,8 @@ class LogCompaction:
             context.config, context.storage, context.executors.writer, context.logger
         )
         self.sizes = AppliedSizes(SnapshotLimits.of(context.config, Snapshot()).keep_bytes)
-        #: The last entry that each running backup has read. It counts like that of a follower.
+        #: The last entry that each running backup has read, which counts like that of a follower.
+        #: Each transfer of `BackupSource` keeps its own item.
         self.backup_positions: dict[object, int] = {}
         #: The space of all entries up to this index is free, see `reclaim_space`.
         self._reclaimed_index = 0
