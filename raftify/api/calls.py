@@ -2,20 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import (
-    Awaitable,
-    Callable,
-    Iterator,
-    Mapping,
-    MappingView,
-    Sequence,
-)
+from collections.abc import Awaitable, Callable, Iterator, Mapping, MappingView, Sequence
 from functools import cached_property, partial
 from typing import Any, Generic, Literal, TypeVar, overload
 
-from raftify.api.arguments import (
-    check_term,
-)
+from raftify.api.arguments import check_term
 from raftify.api.monitor import NodeMonitor
 from raftify.client.session import Session
 from raftify.client.waits import RepeatedQuery, read_until
@@ -23,12 +14,7 @@ from raftify.entries.base import Result
 from raftify.entries.outcomes import for_caller
 from raftify.entries.payloads import decode_results, only_results, payload
 from raftify.entries.typed import decode_result, decoded
-from raftify.errors import (
-    ConfigError,
-    LocalApplyPending,
-    QueryFailed,
-    RaftifyError,
-)
+from raftify.errors import ConfigError, LocalApplyPending, QueryFailed, RaftifyError
 from raftify.errors.arguments import as_list, check_bool, check_int, seconds
 from raftify.server.raft_node import RaftNode
 from raftify.state_machine import AbstractLogEntry, Machine_co
@@ -121,7 +107,8 @@ class NodeCalls(Generic[Machine_co]):
         """
         # Optimized: on the leader, this is the only coroutine of a call, and it has no closure.
         if type(data) is bytes:
-            wanted, entry = data, None
+            wanted = data
+            entry: object = None
         else:
             wanted, entry = self._encoders.get(type(data), _without_copy)(data)
         node = self._node

@@ -32,12 +32,7 @@ from raftify.config.config import initial_peers_of
 from raftify.core.config import RaftConfig
 from raftify.core.types import Entry, Message, Snapshot
 from raftify.entries.typed import EntryClasses
-from raftify.errors import (
-    ConfigError,
-    OutcomeUnknown,
-    RaftifyError,
-    StateMachineError,
-)
+from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StateMachineError
 from raftify.health.lost_leader import LostLeaderCheck
 from raftify.health.parts import HealthParts
 from raftify.node.apply.causes import find_delay

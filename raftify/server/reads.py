@@ -10,9 +10,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from raftify.errors import (
-    PeerUnreachable,
-)
+from raftify.errors import PeerUnreachable
 from raftify.node.apply.parts import ApplyParts
 from raftify.node.apply.queries import machine_queries, thread_reads
 from raftify.node.leader.calls import LeaderClient

@@ -14,16 +14,7 @@ from enum import Enum, Flag
 from functools import cached_property, partial
 from inspect import getmembers_static, isabstract
 from types import MemberDescriptorType, NoneType, UnionType
-from typing import (
-    Annotated,
-    Any,
-    Final,
-    cast,
-    get_args,
-    get_origin,
-    get_type_hints,
-    is_typeddict,
-)
+from typing import Annotated, Any, Final, cast, get_args, get_origin, get_type_hints, is_typeddict
 
 from raftify.errors import ConfigError
 from raftify.machines.models import (

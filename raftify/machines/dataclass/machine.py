@@ -15,12 +15,7 @@ from raftify.machines.dataclass.sample import StateSampler
 from raftify.machines.dataclass.snapshot import read_state, write_state
 from raftify.machines.dataclass.text import StateText
 from raftify.machines.values import SINGLE_VALUES
-from raftify.state_machine import (
-    BinaryWriter,
-    FindChange,
-    StreamingStateMachine,
-    has_after_restore,
-)
+from raftify.state_machine import BinaryWriter, FindChange, StreamingStateMachine, has_after_restore
 
 _OWN_ATTRIBUTES: Final = OWN_ATTRIBUTES | {"local_attributes", "_raftify_first_attributes"}
 

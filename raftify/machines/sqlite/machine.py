@@ -47,12 +47,7 @@ from raftify.machines.sqlite.file import DatabaseFile
 from raftify.machines.sqlite.readers import RUNNING, View
 from raftify.machines.sqlite.sample import DatabaseSampler
 from raftify.machines.sqlite.text import content_of
-from raftify.state_machine import (
-    BinaryWriter,
-    StateView,
-    StreamingStateMachine,
-    has_after_restore,
-)
+from raftify.state_machine import BinaryWriter, StateView, StreamingStateMachine, has_after_restore
 
 #: A digest reads about this much. A larger database is compared in samples.
 _DIGEST_BYTES: Final = 1 << 20

@@ -8,18 +8,10 @@ from contextlib import suppress
 from typing import Final
 
 from raftify.core.types import Entry, EntryType
-from raftify.errors import (
-    LogTemporarilyUnavailable,
-    MalformedMessage,
-)
+from raftify.errors import LogTemporarilyUnavailable, MalformedMessage
 from raftify.formats.sessions import SessionEntry, has_header
 from raftify.storage.interface import StableStorage
-from raftify.wire.records import (
-    ResetTime,
-    SetRelease,
-    StateCommand,
-    decode_command,
-)
+from raftify.wire.records import ResetTime, SetRelease, StateCommand, decode_command
 from raftify.wire.tags import PROPOSAL_MARK, Stamp, read_stamp
 
 #: Maximum size of the entries that are read from the log and applied together.

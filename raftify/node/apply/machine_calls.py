@@ -22,11 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import (
-    Awaitable,
-    Callable,
-    Coroutine,
-)
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, ParamSpec, TypeVar, cast
 
@@ -49,9 +45,7 @@ from raftify.node.shared.call_records import (
     refuse_generator,
 )
 from raftify.node.shared.machine_call import StateMachineCall
-from raftify.state_machine import (
-    AbstractStateMachine,
-)
+from raftify.state_machine import AbstractStateMachine
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -18,14 +18,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import (
-    Awaitable,
-    Callable,
-    Sequence,
-)
-from contextlib import (
-    closing,
-)
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
 from functools import partial
 from hashlib import blake2b
 from typing import Any, Final, Literal, TypeVar, cast
@@ -33,25 +27,12 @@ from typing import Any, Final, Literal, TypeVar, cast
 from raftify.concurrency.threads import Executors, SerialExecutor
 from raftify.entries.outcomes import details_of
 from raftify.entries.time_source import NO_SOURCE, TimeSource
-from raftify.errors import (
-    ConfigError,
-    NodeStopped,
-    QueryFailed,
-    RaftifyError,
-    RejectEntry,
-)
+from raftify.errors import ConfigError, NodeStopped, QueryFailed, RaftifyError, RejectEntry
 from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.errors.timeouts import timed_out
-from raftify.node.apply.machine_calls import (
-    Work,
-    run_to_end,
-)
+from raftify.node.apply.machine_calls import Work, run_to_end
 from raftify.node.apply.runner import StateMachineRunner
-from raftify.node.shared.call_records import (
-    FAILURES,
-    CallRecords,
-    raise_if_cancelled,
-)
+from raftify.node.shared.call_records import FAILURES, CallRecords, raise_if_cancelled
 from raftify.node.shared.condition import Phase
 from raftify.node.shared.machine_call import StateMachineCall
 from raftify.state_machine import (

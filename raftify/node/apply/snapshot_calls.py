@@ -8,36 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-)
-from contextlib import (
-    ExitStack,
-    asynccontextmanager,
-)
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from hashlib import blake2b
 from typing import Final
 
 from raftify.concurrency.threads import SerialExecutor
 from raftify.core.types import SnapshotMetadata
-from raftify.errors import (
-    NodeStopped,
-)
-from raftify.node.apply.machine_calls import (
-    call_for_future,
-    call_to_end,
-)
+from raftify.errors import NodeStopped
+from raftify.node.apply.machine_calls import call_for_future, call_to_end
 from raftify.node.apply.runner import StateMachineRunner
-from raftify.state_machine import (
-    BinaryWriter,
-    StreamingStateMachine,
-)
-from raftify.wire.snapshot_header import (
-    HEADER_PREFIX,
-    file_header,
-)
+from raftify.state_machine import BinaryWriter, StreamingStateMachine
+from raftify.wire.snapshot_header import HEADER_PREFIX, file_header
 
 #: Size of the chunks in which the bytes of a snapshot are written to its file.
 _WRITE_BYTES: Final = 1 << 20

@@ -16,11 +16,7 @@ from contextlib import suppress
 from itertools import repeat
 from typing import Final, Generic, TypeVar
 
-from raftify.errors import (
-    DeadlineExceeded,
-    ProposalDropped,
-    RaftifyError,
-)
+from raftify.errors import DeadlineExceeded, ProposalDropped, RaftifyError
 
 T = TypeVar("T")
 

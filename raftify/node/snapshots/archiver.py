@@ -8,11 +8,7 @@ from typing import Final
 
 from raftify.concurrency.threads import SerialExecutor
 from raftify.config import Config
-from raftify.errors import (
-    LogTemporarilyUnavailable,
-    StorageError,
-    StorageIdentityMismatch,
-)
+from raftify.errors import LogTemporarilyUnavailable, StorageError, StorageIdentityMismatch
 from raftify.peers import fingerprint
 from raftify.storage.history.log_archive import LogArchive
 from raftify.storage.interface import StableStorage

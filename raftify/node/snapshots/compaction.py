@@ -20,10 +20,7 @@ from typing import Final
 
 from raftify.core.progress import ProgressState
 from raftify.core.types import Snapshot
-from raftify.errors import (
-    Compacted,
-    StorageFull,
-)
+from raftify.errors import Compacted, StorageFull
 from raftify.node.loop.quota import StorageQuota
 from raftify.node.shared.context import NodeContext
 from raftify.node.snapshots.archiver import Archiver

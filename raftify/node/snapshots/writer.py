@@ -11,7 +11,7 @@ A node writes three kinds of snapshots:
 Each of them goes through the steps in `_TRANSITIONS`, and `_RULES` has their differences.
 `SnapshotManager` saves the first two kinds, and `StopSnapshot` the third.
 
-A *received* snapshot is no further kind: it is a REGULAR one of the leader. The ready loop saves it
+A *received* snapshot is not a further kind: it is a REGULAR one of the leader. The ready loop saves it
 if it replaces the log, and `StateCopies` if it replaces only the state. It needs no step here, so
 it can arrive at any time. These are all rules between the snapshots of a node:
 
@@ -34,9 +34,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from raftify.core.types import SnapshotMetadata
-from raftify.errors import (
-    InvariantViolation,
-)
+from raftify.errors import InvariantViolation
 from raftify.node.apply.snapshot_calls import SnapshotCalls
 from raftify.node.loop.quota import StorageQuota
 from raftify.node.shared.context import NodeContext

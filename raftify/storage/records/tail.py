@@ -50,13 +50,7 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from raftify.errors import StorageCorrupted, StorageError
-from raftify.storage.backend import (
-    FULL_ERRORS,
-    RECOVERY_HINT,
-    TailFile,
-    from_os_error,
-    os_errors,
-)
+from raftify.storage.backend import FULL_ERRORS, RECOVERY_HINT, TailFile, from_os_error, os_errors
 from raftify.storage.log_state import LogChange, LogState
 from raftify.storage.records import format as schema
 
