@@ -11,6 +11,7 @@ from raftify.cluster.own_membership import OwnMembership
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.config import Config
 from raftify.core.types import Message
+from raftify.node.shared.start_stop import NodeSetup
 from raftify.peers import Membership, Peer, Peers
 
 
@@ -27,11 +28,10 @@ def make_monitor(transport: RecordingTransport, store_id: str = "own") -> OwnMem
     state: Any = SimpleNamespace(
         node_id=1,
         address="a:1",
-        name="",
+        setup=NodeSetup("a:1"),
         term=5,
         leader_id=0,
         identity=SimpleNamespace(store_id=store_id),
-        peer_address="",
         membership=Membership.of(peers, index=1),
     )
     context: Any = SimpleNamespace(

@@ -19,7 +19,7 @@ from raftify.entries.zones import ZoneError
 from raftify.errors import UnsupportedCommand
 from raftify.machines import values as state_values
 from raftify.testing.simulation import SimulatedCluster
-from tests.support.simulation import simulated
+from tests.support.simulation import has_paused, simulated
 
 BERLIN = ZoneInfo("Europe/Berlin")
 NINE = datetime(2027, 3, 22, 9, tzinfo=BERLIN)
@@ -191,7 +191,7 @@ async def test_a_member_without_these_rules_pauses_and_names_the_zone(
         patch.setattr(zones, "ZoneInfo", lambda _name: ZoneInfo(found))
         cluster.logger = logging.getLogger(__name__)
         member.start()
-        await cluster.until(lambda: bool(member.runtime.state.pause))
+        await cluster.until(lambda: has_paused(member))
         assert "the time zone 'Europe/Berlin'" in caplog.text
         assert "Europe/Berlin" in member.runtime.state.pause
         assert member.machine.meetings == []

@@ -144,3 +144,8 @@ def start_proposal(node: SimulatedNode[Any], data: bytes) -> asyncio.Task[bytes]
     proposal = node.process.run(asyncio.create_task, node.facade.propose(data))
     node.runtime.context.background.add(proposal)
     return proposal
+
+
+def has_paused(node):
+    """Return True if `node` is paused, and the batch in which that began has ended."""
+    return node.runtime.state.is_paused and node.runtime.parts.apply.runner.calls.running is None

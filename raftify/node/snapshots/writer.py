@@ -11,9 +11,9 @@ A node writes three kinds of snapshots:
 Each of them goes through the steps in `_TRANSITIONS`, and `_RULES` has their differences.
 `SnapshotManager` saves the first two kinds, and `StopSnapshot` the third.
 
-A *received* snapshot is not a further kind: it is a REGULAR one of the leader. The ready loop saves it
-if it replaces the log, and `StateCopies` if it replaces only the state. It needs no step here, so
-it can arrive at any time. These are all rules between the snapshots of a node:
+A *received* snapshot is a REGULAR one of the leader. The ready loop saves it if it replaces the
+log, and `StateCopies` if it replaces only the state. It needs no step here, so it can arrive at any
+time. These are all rules between the snapshots of a node:
 
 - A received snapshot wins against an own one with the same or a lower index. The node may have
   copied it to replace a wrong state.

@@ -20,7 +20,7 @@ from raftify import (
 )
 from raftify.errors import ApplyFailed, ResultLost, StorageError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from tests.support.simulation import simulated, start_with
+from tests.support.simulation import has_paused, simulated, start_with
 
 
 @dataclass
@@ -263,7 +263,7 @@ async def test_a_pause_commits_the_earlier_entries_but_not_the_index_of_the_unre
 
     for _ in range(2):  # at the second start, the block is empty
         start_again(old, entry_type=Add)
-        await cluster.until(lambda: bool(old.runtime.state.pause))
+        await cluster.until(lambda: has_paused(old))
         assert old.machine.database.total == 3
         assert old.machine.database.index == old.runtime.state.applied
         old.crash()
