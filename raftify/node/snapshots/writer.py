@@ -28,10 +28,10 @@ The state machine then writes the file (WRITING), and the storage makes it the l
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from raftify.core.types import SnapshotMetadata
 from raftify.errors import InvariantViolation
@@ -41,6 +41,8 @@ from raftify.node.shared.context import NodeContext
 from raftify.node.snapshots.turns import SnapshotTurns
 from raftify.storage.snapshot_files import FIRST_ID
 from raftify.wire.records import SnapshotSink
+
+T = TypeVar("T")
 
 
 class Kind(Enum):
@@ -90,7 +92,7 @@ _RULES: Final = {
 
 
 class SnapshotWriter:
-    """The snapshot that this node is taking. Enter `taking`, and inside it `new_file`."""
+    """The snapshot that this node is taking. Enter `taking`, and call `write` inside it."""
 
     def __init__(
         self, context: NodeContext, calls: SnapshotCalls, quota: StorageQuota, turns: SnapshotTurns
@@ -121,13 +123,14 @@ class SnapshotWriter:
             finally:
                 self._enter(Step.IDLE)
 
-    @asynccontextmanager
-    async def new_file(
-        self, get_metadata: Callable[[], SnapshotMetadata | None]
-    ) -> AsyncIterator[tuple[SnapshotMetadata | None, SnapshotSink]]:
-        """Yield the result of `SnapshotCalls.snapshot`, and the file with the state.
+    async def write(
+        self,
+        get_metadata: Callable[[], SnapshotMetadata | None],
+        finish: Callable[[SnapshotMetadata, SnapshotSink], Awaitable[T]],
+    ) -> T | None:
+        """Write the state to a new file, and return the result of `finish` for it.
 
-        The file is deleted unless the block finishes it.
+        Return None if `SnapshotCalls.snapshot` does. An unfinished file is deleted.
         """
         thread = self._context.executors.writer
         sinks: list[SnapshotSink] = []
@@ -137,8 +140,10 @@ class SnapshotWriter:
             # is removed even if this task is cancelled meanwhile.
             await thread.run(lambda: sinks.append(self._create_sink()))
             metadata = await self._calls.snapshot(get_metadata, sinks[0])
+            if metadata is None:
+                return None
             self._enter(Step.SAVING)
-            yield metadata, sinks[0]
+            return await finish(metadata, sinks[0])
         finally:
             cleanup = thread.run(_abort_all, sinks)
             if self._rules.awaits_cleanup:

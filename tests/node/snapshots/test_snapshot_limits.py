@@ -49,7 +49,8 @@ def test_the_settings_are_checked() -> None:
 async def test_a_follower_that_lacks_little_of_a_large_state_gets_entries(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftify.node.snapshots.limits._file_size", lambda _: 1024 * MIB)
+    large = SnapshotDescriptor(size_bytes=1024 * MIB)
+    monkeypatch.setattr("raftify.node.snapshots.limits._describe", lambda _: large)
     leader, behind = await cluster.leader(), await follower(cluster)
     await cluster.converge()
     behind.crash()
