@@ -53,7 +53,7 @@ EDITS = [
         "docs/installation.md",
         old="raftify-cli 0.3.0",
         new="raftify-cli 0.4.0",
-        step="Install 0.4 on all machines",
+        step="Install 0.4 and your adapted program on all machines",
     ),
     Edit(
         "docs/state-machines/testing.md",
