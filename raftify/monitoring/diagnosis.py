@@ -81,7 +81,8 @@ def derive_status(
         starts: the object that the earlier statuses have used. None: this status is the only one.
         expected_voters: another number of voters is a problem. None: any number is accepted.
     """
-    reports, leader = observed.reports(), observed.leader()
+    reports = observed.reports()
+    leader = observed.leader()
     peers = sorted(observed.membership.peers.items())
     members = [_member(observed, i, peer, reports, leader) for i, peer in peers]
     max_contact = _max_regular_contact(observed, now)
@@ -132,17 +133,21 @@ def _member(
         return row
     is_learner = node_id in observed.membership.conf_state.learners
     row.role = "learner" if is_learner else report.role.name.lower().removeprefix("pre_")
-    row.term, row.version = report.term, short_line(report.version, 40)
+    row.term = report.term
+    row.version = short_line(report.version, 40)
     row.machine_version = report.machine_version
     row.entry_classes_hash = short_line(report.entry_classes_hash, 40) or None
-    row.compacted_index, row.last_index = report.compacted_index, report.last_index
-    row.applied, row.committed = report.applied, report.committed
+    row.compacted_index = report.compacted_index
+    row.last_index = report.last_index
+    row.applied = report.applied
+    row.committed = report.committed
     row.lag = max(leader.committed - report.applied, 0) if leader else None
     if report.log_bytes is not None:
         row.data_bytes = report.log_bytes + report.snapshot_bytes
     row.snapshot_age_seconds = report.snapshot_age_seconds
     row.certificate_days_left = report.certificate_days_left
-    row.disk_seconds, row.loop_seconds = report.health.disk_seconds, report.health.loop_seconds
+    row.disk_seconds = report.health.disk_seconds
+    row.loop_seconds = report.health.loop_seconds
     # The best link, so that the slow network of another member does not appear in this row.
     round_trips = (link.round_trip_seconds for link in report.health.links.values())
     row.round_trip_seconds = min(round_trips, default=None)

@@ -36,7 +36,8 @@ def find_symptoms(
     expected_voters: int | None,
 ) -> Iterator[Problem]:
     """Yield the problems. `members` are the rows of the status."""
-    reports, leader = observed.reports(), observed.leader()
+    reports = observed.reports()
+    leader = observed.leader()
     if not reports:
         yield no_member(observed)
         return

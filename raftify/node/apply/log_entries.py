@@ -58,7 +58,7 @@ def state_command(entry: Entry) -> StateCommand | None:
 def up_to_command(entries: list[Entry], unusual: list[Entry]) -> tuple[int, StateCommand | None]:
     """Return the size of a batch that ends with its first command, and that command.
 
-    `SetRelease` is a batch of its own.
+    `SetRelease` is a separate batch.
 
     Args:
         unusual: those of `entries` that can be a command.
