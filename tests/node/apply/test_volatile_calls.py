@@ -16,6 +16,7 @@ from datetime import UTC, date, datetime
 from time import time as imported_time
 
 import pytest
+import time_machine
 
 import raftify
 from raftify import DataclassStateMachine, RejectEntry
@@ -153,6 +154,12 @@ async def test_a_cancellation_reaches_a_watched_coroutine():
     with pytest.raises(asyncio.CancelledError):
         await task
     assert seen == ["ended"]
+
+
+@pytest.mark.parametrize("read", [lambda _: time.time(), lambda _: datetime.now(UTC)])
+def test_a_clock_that_a_test_has_set_is_refused_too(read):
+    with time_machine.travel(0), pytest.raises(CheckFailed, match="reads the clock"):
+        CallChecks(Plain()).apply(read)
 
 
 def test_cprofile_hides_no_mistake_and_continues_after_the_check():
