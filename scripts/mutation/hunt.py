@@ -16,6 +16,7 @@ import re
 import signal
 import sys
 import tempfile
+import time
 import traceback
 from collections.abc import Iterable
 from contextlib import redirect_stdout
@@ -30,6 +31,9 @@ from tests.robustness.simulation.kinds import load_run
 
 #: A seed that needs more seconds of processor time has failed. Most need less than ten.
 _SEED_SECONDS = 120
+#: No further seed begins after these seconds of processor time. A fault that no seed finds would
+#: otherwise hold up the other faults for hours.
+_SEARCH_SECONDS = 600
 #: Code that is written wrongly raises these exceptions.
 _CODE_ERRORS = (AttributeError, ImportError, LookupError, NameError, TypeError, ValueError)
 #: An assertion that fails in these packages is no check of a test.
@@ -50,6 +54,8 @@ def main(run: str, seeds: Iterable[int]) -> None:
             print(json.dumps(describe_error(error)), flush=True)
             return
         print("null", flush=True)
+        if time.process_time() > _SEARCH_SECONDS:
+            return
 
 
 def _on_timeout(_signal: int, _frame: FrameType | None) -> None:

@@ -96,7 +96,7 @@ class Search:
         seeds = [*dict.fromkeys([fault.seed, *others, *range(1, self._last_seed + 1)])]
         *passed, failure = self._hunt(folder, fault.run, seeds)
         if failure is None:
-            raise NotFound(f"{len(seeds)} seeds of the {fault.run} run pass")
+            raise NotFound(f"{len(passed) + 1} seeds of the {fault.run} run pass")
         seed = seeds[len(passed)]
         self._check_cause(fault, failure, fault.run, seed)
         where = f"{fault.run} seed {seed}"
