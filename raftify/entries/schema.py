@@ -391,7 +391,8 @@ class SchemaCheck:
         ignorable: the fields that the schema may lack. A nested one has a path: "points.z".
         checks_scalars: False if msgspec decodes the entry with this very class.
         max_values: the limit for all fields, with the added ones, and all slow items of arrays.
-        reads_long_lists: False if the caller compares no meanings, and checks no scalars.
+        reads_long_lists: if False, the meaning of a long list of plain values is its JSON, and its
+            items are not checked.
         ignores_plain_lists: all lists of plain values have the same meaning, also short ones.
     """
 
@@ -496,7 +497,7 @@ class SchemaCheck:
         if not is_long:
             return self._read(shape, lists, path)
         if not self._reads_long_lists:
-            return [...] * len(lists)  # it is equal to no default
+            return [*map(bytes, lists)]  # they are equal to no default
         try:
             return [*map(_plain_list_reader(_encode(shape)), lists)]
         except msgspec.ValidationError as error:
