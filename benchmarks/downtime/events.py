@@ -134,6 +134,8 @@ class Experiment:
         if ends_leader:
             await cluster.kill(cluster.leader_index)  # a frozen process still exists
         await cluster.find_leader()
+        if not ends_leader and cluster.term != term:
+            cluster.print_logs()  # they have the cause, and are deleted with the cluster
         for name, writer in writers.items():
             errors = writer.errors if client else None
             self._record(event, name, writer.longest_downtime(began), errors, cluster.term - term)
