@@ -81,20 +81,8 @@ async def _stacks(arguments: argparse.Namespace, address: str) -> list[str]:
 
 async def _collect(arguments: argparse.Namespace) -> dict[str, object]:
     """Ask all members, and return the content of the file."""
-    from raftify.monitoring.observations import Observations  # noqa: PLC0415 - a slow import
-
-    class Filtered(Observations):
-        """Removes the user data from each report before the status can quote it."""
-
-        def record(
-            self, address: str, result: NodeReport | RaftifyError, now: float, duration: float = 0.0
-        ) -> None:
-            if isinstance(result, NodeReport):
-                result = _without_user_data(result)
-            super().record(address, result, now, duration)
-
-    poller = open_poller(arguments, arguments.addresses, arguments.timeout)
-    observed = poller.observations = Filtered(poller.observations.seeds, arguments.cluster_id)
+    poller = open_poller(arguments, arguments.addresses, arguments.timeout, _without_user_data)
+    observed = poller.observations
     async with poller:
         status = await poller.status()
     now = asyncio.get_running_loop().time()
