@@ -79,9 +79,14 @@ def runbook_named(name: str) -> Runbook:
     return all_runbooks()[name]
 
 
-def plain_commands(page: Path) -> list[tuple[str, str]]:
+def has_steps(page: Path) -> bool:
+    """Return True if a command of the page uses `step`."""
+    return any(_STEP.search(block.copied) for block in _shell_blocks()[page])
+
+
+def plain_commands(page: Path, language: str = "console") -> list[tuple[str, str]]:
     """Return each command of a page that does not use `step`, with its shown output."""
-    sessions = (block for block in _shell_blocks()[page] if block.language == "console")
+    sessions = (block for block in _shell_blocks()[page] if block.language == language)
     return [(block.copied, block.output) for block in sessions if "./step" not in block.copied]
 
 
