@@ -1,0 +1,52 @@
+"""A call whose tag is refused again and again is repeated with pauses."""
+
+import asyncio
+from itertools import pairwise
+
+from raftify.client.ordered_calls import OrderedCalls, new_caller_id
+from raftify.errors import Rejected
+from raftify.errors.reasons import ErrorReason
+
+REFUSALS = 5
+
+
+class RefusedCalls(OrderedCalls):
+    """Its leader is in the same process, so each answer comes in the next iteration of the loop."""
+
+    def __init__(self):
+        super().__init__(new_caller_id)
+        self.times = []
+
+    def _ready_leader(self, now):
+        return self
+
+    async def _find_leader(self, call, error):
+        return self
+
+    def _on_error(self, call, error):
+        return False
+
+    def _deadline_error(self, call, last_error):
+        return last_error
+
+    def _submit(self, call, leader, tag, now):
+        self.times.append(now)
+        attempt = self._loop.create_future()
+        if len(self.times) > REFUSALS:
+            attempt.set_result(b"done")
+        else:
+            error = Rejected("its predecessor is missing")
+            error._with_reason(ErrorReason.CALL_OUT_OF_ORDER)
+            self._loop.call_soon(attempt.set_exception, error)
+        return attempt
+
+
+async def test_each_repetition_after_the_first_one_waits():
+    calls = RefusedCalls()
+    call = calls.begin(b"a", None, asyncio.get_running_loop(), timeout=30)
+    await calls.finish([call])
+    calls.end(call)
+    assert call.result() == b"done"
+    pauses = [later - earlier for earlier, later in pairwise(calls.times[1:])]
+    assert len(pauses) == REFUSALS - 1
+    assert min(pauses) > 0.01
