@@ -107,7 +107,7 @@ async def test_a_steady_load_enlarges_neither_the_memory_nor_the_log(cluster: Cl
     node = await follower(cluster)
     writes = 1000
     counts = []
-    for _ in range(2):
+    for _ in range(7):  # the first five rounds fill the bounded buffers
         for _ in range(writes // 50):
             await asyncio.gather(*(node.raft.propose(b"a") for _ in range(50)))
             await node.raft.read_index()
@@ -116,4 +116,4 @@ async def test_a_steady_load_enlarges_neither_the_memory_nor_the_log(cluster: Cl
             storage = each.runtime.storage
             assert storage.last_index() - storage.first_index() < writes // 2
         counts.append(count_references())
-    assert counts[1] - counts[0] < writes // 2
+    assert counts[-1] - counts[-2] < writes // 2
