@@ -28,7 +28,7 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import cache, lru_cache, partial
+from functools import cache, cached_property, lru_cache, partial
 from inspect import getattr_static, ismemberdescriptor
 from itertools import chain, islice, repeat
 from typing import Any, Final, Literal, Union, get_origin, get_type_hints
@@ -384,6 +384,33 @@ def is_constant(factory: object) -> bool:
     )
 
 
+@dataclasses.dataclass(eq=False)
+class _LongList:
+    """The meaning of a long list of plain values. It is equal to the tuple of its items.
+
+    Decoding holds the GIL for a long time, so two lists with the same JSON are equal without it.
+    """
+
+    data: msgspec.Raw
+    read: Callable[[msgspec.Raw], Hashable]
+    path: str
+
+    @cached_property
+    def items(self) -> Hashable:
+        try:
+            return self.read(self.data)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"the type of `{self.path}` does not allow an item: {error}") from None
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, _LongList):
+            return self.data == other.data or self.items == other.items
+        return self.items == other
+
+    def __hash__(self) -> int:
+        return hash(self.items)
+
+
 class SchemaCheck:
     """Reads the JSON of one entry by a schema, and adds its missing fields.
 
@@ -391,8 +418,7 @@ class SchemaCheck:
         ignorable: the fields that the schema may lack. A nested one has a path: "points.z".
         checks_scalars: False if msgspec decodes the entry with this very class.
         max_values: the limit for all fields, with the added ones, and all slow items of arrays.
-        reads_long_lists: if False, the meaning of a long list of plain values is its JSON, and its
-            items are not checked.
+        reads_long_lists: False if the caller compares no meanings, and checks no scalars.
         ignores_plain_lists: all lists of plain values have the same meaning, also short ones.
     """
 
@@ -497,11 +523,10 @@ class SchemaCheck:
         if not is_long:
             return self._read(shape, lists, path)
         if not self._reads_long_lists:
-            return [*map(bytes, lists)]  # they are equal to no default
-        try:
-            return [*map(_plain_list_reader(_encode(shape)), lists)]
-        except msgspec.ValidationError as error:
-            raise ValueError(f"the type of `{path}` does not allow an item: {error}") from None
+            return [...] * len(lists)  # it is equal to no default
+        read = _plain_list_reader(_encode(shape))
+        meanings = [_LongList(each, read, path) for each in lists]
+        return [each.items for each in meanings] if self._checks_scalars else [*meanings]
 
     def _read_arrays(self, shape: Shape, arrays: list[list[Any]], path: str) -> list[Hashable]:
         if self._is_long and has_slow_items(shape):
@@ -677,7 +702,7 @@ def _scalar_reader(described: bytes, *, as_keys: bool) -> Callable[[bytes], Any]
 
 
 @lru_cache(256)
-def _plain_list_reader(described: bytes) -> Callable[[bytes], Hashable]:
+def _plain_list_reader(described: bytes) -> Callable[[msgspec.Raw], Hashable]:
     """Return the decoder for the meaning of a plain list. `described` is the JSON of its shape."""
     shape = msgspec.json.decode(described, type=Shape)
     return msgspec.json.Decoder(_hint_of(Shape(items=shape.items))).decode
