@@ -16,6 +16,7 @@ from contextlib import suppress
 from itertools import repeat
 from typing import Final, Generic, TypeVar
 
+from raftify.concurrency.results import set_results
 from raftify.errors import DeadlineExceeded, ProposalDropped, RaftifyError
 
 T = TypeVar("T")
@@ -85,6 +86,8 @@ class EntryWaiters(Generic[T]):
     def resolve_all(self, term: int, index: int, results: Sequence[T]) -> None:
         """Pass the results of the consecutive entries from `index` on. A quicker `pop` for each."""
         pop = self._waiters.pop
+        futures: list[asyncio.Future[T]] = []
+        values: list[T] = []
         for position, result in enumerate(results, index):
             if (waiter := pop(position, None)) is None:
                 continue
@@ -92,9 +95,11 @@ class EntryWaiters(Generic[T]):
             if future.done():
                 continue
             if wanted_term == term:
-                future.set_result(result)
+                futures.append(future)
+                values.append(result)
             else:
                 future.set_exception(self._replaced(position, wanted_term, term))
+        set_results(futures, values)
 
     def _replaced(self, index: int, wanted_term: int, term: int) -> ProposalDropped:
         return ProposalDropped(
