@@ -83,3 +83,18 @@ async def test_a_follower_responds_before_it_applies(cluster):
     await write(leader)
     # Only a tick or another message begins a batch during a write.
     assert was_writing.count(False) > was_writing.count(True)
+
+
+@simulated(0)
+async def test_slow_steady_writes_need_no_further_heartbeats(cluster):
+    leader, other = await start(cluster)
+    cluster.network.set_conditions(LinkConditions(delay=0.006, jitter=0))
+    broadcaster = leader.runtime.parts.loop.broadcaster
+    send, sent = broadcaster._send, []
+    await leader.raft.propose(b"x")
+    vars(broadcaster)["_send"] = lambda function: (sent.append(function), send(function))
+    assert await write(leader) / WRITES > commit_broadcaster._DELAY
+    assert not sent
+    await asyncio.sleep(0.03)
+    assert len(sent) == 1
+    assert other.raft.state_machine().applied == WRITES + 1
