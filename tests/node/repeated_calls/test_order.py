@@ -82,7 +82,7 @@ async def test_small_entries_do_not_pass_large_ones_that_wait_for_space(
     target = {"client": cluster.client(), "leader": leader.raft, "follower": follower.raft}[caller]
     names = numbered(1, 40)
     entries = [name if int(name) % 2 else name.ljust(16_000) for name in names]
-    assert await target.propose_many(entries) == names
+    assert await target.propose_many(entries, return_exceptions=True) == names
     assert [each.strip() for each in await seen(cluster)] == names
 
 
