@@ -98,3 +98,16 @@ async def test_slow_steady_writes_need_no_further_heartbeats(cluster):
     await asyncio.sleep(0.03)
     assert len(sent) == 1
     assert other.raft.state_machine().applied == WRITES + 1
+
+
+@simulated(0)
+async def test_a_stalled_write_does_not_hold_back_the_approval_of_an_earlier_one(cluster):
+    leader, other = await start(cluster)
+    await write(leader)
+    leader.runtime.parts.loop.broadcaster._interval_end = float("inf")
+    leader.raft.admin.runtime_config.heartbeat = False
+    with leader.runtime.parts.apply.applier.holding():
+        stalled = asyncio.create_task(leader.raft.propose(b"x"))
+        await asyncio.sleep(commit_broadcaster._INTERVAL + 0.005)
+        assert other.raft.state_machine().applied == WRITES
+    await stalled
