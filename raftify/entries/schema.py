@@ -384,7 +384,7 @@ def is_constant(factory: object) -> bool:
     )
 
 
-@dataclasses.dataclass(eq=False)
+@dataclasses.dataclass(eq=False, repr=False)
 class _LongList:
     """The meaning of a long list of plain values. It is equal to the tuple of its items.
 
@@ -409,6 +409,9 @@ class _LongList:
 
     def __hash__(self) -> int:
         return hash(self.items)
+
+    def __repr__(self) -> str:
+        return repr(self.items)
 
 
 class SchemaCheck:

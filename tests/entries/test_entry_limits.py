@@ -98,7 +98,7 @@ def test_no_member_changes_an_item_of_a_long_list() -> None:
             self.value.sort()
 
     assert Put.decode(b'{"Put":{"value":[%b2]}}' % (b"1, " * 400)).value == [1] * 400 + [2]
-    with pytest.raises(ValueError, match=r"would change `Put\.value`"):
+    with pytest.raises(ValueError, match=r"would change `Put\.value`, which is \(1, 1, "):
         Put.decode(b'{"Put":{"value":[%b0]}}' % (b"1," * 5_000))
 
 
