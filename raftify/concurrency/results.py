@@ -5,14 +5,15 @@ runs several Python functions, and creates an object that counts toward the next
 For the writes of one batch, this takes about a twentieth of the leader's time.
 
 Invariant: each waiting callback runs as it would after `set_result`: once, in its own context, in
-the next iteration of the event loop, and in the order of the futures.
+the next iteration of the event loop, and in the order of the futures. Only after a callback that
+raises do the remaining ones run an iteration later.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextvars import Context
+from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -27,7 +28,7 @@ def set_results(futures: Sequence[asyncio.Future[T]], results: Sequence[T]) -> N
         if type(future) is asyncio.Future and (callbacks := future._callbacks):
             for function, context in [*callbacks]:
                 future.remove_done_callback(function)
-                calls += context, function, future
+                calls += copy_context() if context is None else context, function, future
         future.set_result(result)
     if calls:
         calls.reverse()

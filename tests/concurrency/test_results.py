@@ -55,7 +55,7 @@ async def test_a_callback_that_raises_is_reported_and_stops_no_other():
     loop.set_exception_handler(lambda _, context: errors.append(type(context["exception"])))
     futures = new_futures(2)
     futures[0].add_done_callback(lambda _: 1 / 0)
-    futures[1].add_done_callback(lambda _: done.set())
+    futures[1].add_done_callback(lambda _: done.set(), context=None)
     set_results(futures, [1, 2])
     await done.wait()
     loop.set_exception_handler(before)
