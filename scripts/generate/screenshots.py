@@ -20,6 +20,7 @@ from rich.console import Console
 from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
+from examples.memstore.store import SetCommand
 from raftify import Config, RaftServiceClient, TlsConfig, create_client
 from raftify.transport.connection.authority import Authority
 from tests.external.operations.browser import open_page
@@ -34,7 +35,7 @@ font: 14px/1.5 monospace; color: #e8edf6; background: #161c28">{code}</pre>"""
 async def write(client: RaftServiceClient, seconds: float) -> None:
     end = asyncio.get_running_loop().time() + seconds
     while asyncio.get_running_loop().time() < end:
-        await asyncio.gather(*(client.propose(b"%d" % i) for i in range(100)))
+        await asyncio.gather(*(client.propose(SetCommand(f"key {i}", "value")) for i in range(100)))
 
 
 async def picture_of_status(page: Page, output: bytes) -> None:
@@ -67,6 +68,7 @@ async def main(directory: Path) -> None:
     config = Config(tls=TlsConfig(directory=admin))
     servers = Servers(
         directory,
+        "examples.memstore.store:HashStore",
         FORCE_COLOR="1",
         TERM="xterm",
         NO_COLOR="",
