@@ -172,13 +172,20 @@ def locate(test: str) -> str:
     return f"{files[0]}::{test}"
 
 
+_DEFINITION = re.compile(r"(?m)^(?:class (\w+)|( *)(?:async )?def (test_\w+)\()")
+
+
 @cache
 def _test_files() -> dict[str, list[str]]:
-    """Return the files that define each test function."""
+    """Return the files that define each test function. The class of a method follows its file."""
     files: dict[str, list[str]] = {}
     for path in ROOT.glob("tests/**/test_*.py"):
-        for name in re.findall(r"def (test_\w+)\(", path.read_text(encoding="utf-8")):
-            files.setdefault(name, []).append(path.relative_to(ROOT).as_posix())
+        file, owner = path.relative_to(ROOT).as_posix(), ""
+        for kind, indent, name in _DEFINITION.findall(path.read_text(encoding="utf-8")):
+            if kind:
+                owner = kind
+            else:
+                files.setdefault(name, []).append(f"{file}::{owner}" if indent else file)
     return files
 
 

@@ -85,6 +85,7 @@ async def test_leadership_is_transferred_to_the_most_up_to_date_voter(
     for number in range(20):
         await leader.raft.propose(b"%d" % number)
     await leader.stop()
+    assert level.leads
     assert await next_leader(cluster, [level], leader.id) == level.id
     behind.unstall()
 
