@@ -388,7 +388,8 @@ def is_constant(factory: object) -> bool:
 class _LongList:
     """The meaning of a long list of plain values. It is equal to the tuple of its items.
 
-    Decoding holds the GIL for a long time, so two lists with the same JSON are equal without it.
+    Decoding holds the GIL for a long time, so two lists are equal without it if their JSON differs
+    only in spaces.
     """
 
     data: msgspec.Raw
@@ -404,7 +405,8 @@ class _LongList:
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, _LongList):
-            return self.data == other.data or self.items == other.items
+            own, others = (msgspec.json.format(each.data, indent=-1) for each in (self, other))
+            return own == others or self.items == other.items
         return self.items == other
 
     def __hash__(self) -> int:

@@ -102,6 +102,19 @@ def test_no_member_changes_an_item_of_a_long_list() -> None:
         Put.decode(b'{"Put":{"value":[%b0]}}' % (b"1," * 5_000))
 
 
+def test_no_member_changes_the_spaces_in_a_text_of_a_long_list() -> None:
+    @dataclass
+    class Put(AbstractLogEntry):
+        value: list[str]
+
+        def __post_init__(self) -> None:
+            self.value[-1] = self.value[-1].replace(" ", "")
+
+    assert Put.decode(b'{"Put":{"value":[%b"c"]}}' % (b'"a b", ' * 400)).value[0] == "a b"
+    with pytest.raises(ValueError, match=r"would change `Put\.value`"):
+        Put.decode(b'{"Put":{"value":[%b"c d"]}}' % (b'"a b", ' * 400))
+
+
 def test_no_member_changes_an_item_of_a_long_list_of_lists() -> None:
     @dataclass
     class Put(AbstractLogEntry):
