@@ -172,18 +172,19 @@ def locate(test: str) -> str:
     return f"{files[0]}::{test}"
 
 
+#: Matches the name of a class, or the indentation and the name of a test.
 _DEFINITION = re.compile(r"(?m)^(?:class (\w+)|( *)(?:async )?def (test_\w+)\()")
 
 
 @cache
 def _test_files() -> dict[str, list[str]]:
-    """Return the files that define each test function. The class of a method follows its file."""
+    """Return the places of each test: `file` for a function, and `file::Class` for a method."""
     files: dict[str, list[str]] = {}
     for path in ROOT.glob("tests/**/test_*.py"):
         file, owner = path.relative_to(ROOT).as_posix(), ""
-        for kind, indent, name in _DEFINITION.findall(path.read_text(encoding="utf-8")):
-            if kind:
-                owner = kind
+        for class_name, indent, name in _DEFINITION.findall(path.read_text(encoding="utf-8")):
+            if class_name:
+                owner = class_name
             else:
                 files.setdefault(name, []).append(f"{file}::{owner}" if indent else file)
     return files
