@@ -21,6 +21,7 @@ from pathlib import Path
 from raftify import RaftServiceClient, create_client
 from raftify.errors import RaftifyError
 from tests.support.fake_cluster import FakeCluster
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 
 #: Functions by name.
@@ -127,7 +128,7 @@ async def _use_node(directory: Path) -> None:
     async with LocalCluster(directory) as cluster:
         member = await cluster.bootstrap()
         raft = member.raft
-        storage = raft._node.storage
+        storage = inside(raft).storage
         calls: Calls = {
             "propose": lambda: raft.propose(b"e"),
             "read_index": raft.read_index,

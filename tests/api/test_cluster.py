@@ -23,6 +23,7 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.peers import InitialRole, Peer, Peers
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
@@ -106,7 +107,7 @@ async def test_a_restart_begins_with_the_snapshot(tmp_path: Path) -> None:
         node = await cluster.bootstrap()
         await asyncio.gather(*(node.raft.propose(f"k{i}".encode()) for i in range(100)))
         index = await node.raft.admin.make_snapshot()
-        assert node.raft._node.storage.first_index() == index + 1
+        assert inside(node.raft).storage.first_index() == index + 1
         await node.raft.propose(b"later")
         await cluster.stop(node)
         again = cluster.restart(node)
@@ -188,8 +189,8 @@ async def test_campaign(tmp_path: Path) -> None:
         await first_node.raft.admin.step_down()
         second = cluster.nodes[2].raft
         # A heartbeat that is still on its way would end the campaign, and no other one follows.
-        await second._node.state.wait_until(
-            lambda: second._node.context.raw.is_leader_silent,
+        await inside(second).state.wait_until(
+            lambda: inside(second).raw.is_leader_silent,
             timeout=10,
             what="silence of the leader",
         )

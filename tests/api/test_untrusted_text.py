@@ -29,6 +29,7 @@ from raftify.transport.grpc_transport import resolve_own_address
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.codec import error_from_wire
 from raftify.wire.records import SetAddresses, SnapshotDescriptor, encode_command, encode_peers
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.reports import report
 from tests.support.simulation import simulated
@@ -59,7 +60,7 @@ async def test_a_member_cannot_forge_log_lines(
     absent = next(node for node in cluster.running() if node is not leader)
     absent.crash()
     command = encode_command(SetAddresses((Peer(absent.id, FORGED),)))
-    leader.runtime.context.raw.propose_batch([Entry(context=command)])
+    inside(leader).raw.propose_batch([Entry(context=command)])
     await asyncio.sleep(20)
     assert "problems.py" in [r.filename for r in caplog.records if "forged" in r.getMessage()]
     assert "".join(caplog.messages).isprintable()
@@ -100,7 +101,7 @@ def test_usual_hosts_are_valid(host: str) -> None:
 async def test_a_member_cannot_have_an_address_that_is_no_machine(
     cluster: SimulatedCluster,
 ) -> None:
-    leader, client = (await cluster.leader()).runtime.api, create_client("a:1")
+    leader, client = inside(await cluster.leader()).api, create_client("a:1")
     add = (ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 2),)
 
     def add_learner(peer: Peer) -> Any:
@@ -160,7 +161,7 @@ async def test_no_connection_to_a_unix_socket(
 @simulated(1)
 async def test_the_leader_stores_no_invalid_names(cluster: SimulatedCluster, text: str) -> None:
     leader = await cluster.leader()
-    api = leader.runtime.api
+    api = inside(leader).api
     for peer in (Peer(1, "a:1", name=text), Peer(1, "a:1", store_id=text)):
         with pytest.raises(ConfigError, match="printable"):
             await api.set_peers([peer], timeout=1)

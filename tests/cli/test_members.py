@@ -10,9 +10,11 @@ import pytest
 
 from raftify import Peer, Peers, Raft
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
+from raftify.cluster.own_membership import OwnMembership
 from raftify.errors import ConfChangeRejected
 from raftify.monitoring import Problem
 from tests.support.cli_process import CliProcess
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
 from tests.support.programs import program
@@ -28,9 +30,9 @@ def ignore_freezes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _has_recorded_itself(raft: Raft[Any]) -> bool:
-    node = raft._node
-    own = node.state.membership.peers.get(node.state.node_id)
-    return bool(own and own.store_id) and not node.parts.cluster.own_membership._is_busy()
+    node = inside(raft)
+    own = node.membership.peers.get(node.state.node_id)
+    return bool(own and own.store_id) and not node.part(OwnMembership)._is_busy()
 
 
 async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> None:

@@ -23,6 +23,7 @@ from raftify.wire import eraftpb_pb2 as epb
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.certificates import Authority
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
 from tests.support.processes import ProcessCluster
@@ -154,7 +155,7 @@ async def test_forwarded_calls_do_not_block_the_calls_of_the_member(
         await leader.raft.add_learner(3, free_address(), blocking=False)
         remote = connect(follower.address, Config())
         calls = [asyncio.create_task(remote.wait_for_member(3, timeout=50)) for _ in range(4)]
-        await until(lambda: len(leader.raft._node.state._waiters) >= 4, 20)
+        await until(lambda: len(inside(leader.raft).state._waiters) >= 4, 20)
         await follower.raft.read_index(timeout=10)
         await remote.close()
         await asyncio.gather(*calls, return_exceptions=True)

@@ -21,6 +21,7 @@ from raftify.testing.invariants import AllInvariants
 from raftify.testing.invariants.durability import DurableOnQuorum
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.disk import DiskContent, DiskImage
+from tests.support.inspection import inside
 from tests.support.lifecycle import Client, Journal, Machine, add_machines, ready
 
 #: Address with the DNS records of all machines.
@@ -200,14 +201,14 @@ class LifecycleRun:
             return now - self._lost_at > 10
         if not all(machine.running for machine in machines):
             return False
-        stores = {machine.runtime.state.identity.store_id for machine in machines}
+        stores = {inside(machine).store_id for machine in machines}
         for machine in machines:
             if machine.leads:
                 try:
                     await machine.raft.read_index(timeout=1)
                 except RaftifyError:
                     continue
-                membership = machine.runtime.state.membership
+                membership = inside(machine).membership
                 voters = {membership.peers[i].store_id for i in membership.conf_state.voters}
                 return voters == stores and not membership.conf_state.voters_outgoing
         return False

@@ -30,6 +30,7 @@ from raftify.transport.protocol.handshake import (
 )
 from raftify.wire.records import decode_membership, encode_membership
 from tests.node.rejections import reject, service_of
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -39,7 +40,7 @@ SAME_NAME = "another cluster with the same name"
 
 
 def cluster_uid(node: SimulatedNode) -> str:
-    return node.runtime.state.membership.cluster_uid
+    return inside(node).membership.cluster_uid
 
 
 def second_cluster(cluster: SimulatedCluster) -> SimulatedCluster:
@@ -69,7 +70,7 @@ async def test_a_new_node_of_another_cluster_receives_no_log_and_does_not_vote(
     foreign.start()
     await asyncio.sleep(10)
     assert foreign.running
-    assert foreign.runtime.storage.last_index() == 0
+    assert inside(foreign).storage.last_index() == 0
     assert tally(foreign).order == []
     assert foreign.raft.get_leader_id() == 0
     other.crash()
@@ -131,7 +132,7 @@ async def test_the_cluster_uid_does_not_reveal_the_store_id(cluster: SimulatedCl
     node = cluster.nodes[1] = cluster.new_machine(1)
     node.start()
     await cluster.leader()
-    identity = node.runtime.storage.identity()
+    identity = inside(node).storage.identity()
     assert identity is not None
     assert cluster_uid(node) not in ("", identity.store_id)
 

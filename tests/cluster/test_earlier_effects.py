@@ -14,9 +14,11 @@ from raftify.api import join_leave
 from raftify.cli.cluster import _remove
 from raftify.core.types import ConfState
 from raftify.errors import ConfChangeRejected, NoLeader, OutcomeUnknown
+from raftify.node.leader.calls import LeaderClient
 from raftify.testing.simulation import SimulatedCluster
 from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster
+from tests.support.inspection import inside
 from tests.support.simulation import simulated
 
 
@@ -30,7 +32,7 @@ def lose_first_response(monkeypatch: pytest.MonkeyPatch, target: Any, name: str)
 async def test_leave(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     node = cluster.nodes[2]
     await cluster.converge()
-    lose_first_response(monkeypatch, node.runtime.leader, "call")
+    lose_first_response(monkeypatch, inside(node).part(LeaderClient), "call")
     with pytest.raises(OutcomeUnknown, match=r"may have removed node 2, but .* refused"):
         await node.raft.leave()
 

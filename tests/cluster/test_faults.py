@@ -12,6 +12,7 @@ from dataclasses import replace
 
 import pytest
 
+from raftify.concurrency.threads import Executors
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -25,8 +26,10 @@ from raftify.errors import (
     PendingConfChange,
     RaftifyError,
 )
+from raftify.node.shared.loop_queue import ReadyLoopQueue
 from raftify.peers import Membership, Peers
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.simulation import FEW_HEARTBEATS, follower, membership, one, simulated, tally
 
 ADD, LEARN, REMOVE = (
@@ -37,7 +40,7 @@ ADD, LEARN, REMOVE = (
 
 
 def term(node: SimulatedNode) -> int:
-    return node.runtime.state.term
+    return inside(node).term
 
 
 def all_know_addresses(cluster: SimulatedCluster, nodes: list[SimulatedNode]) -> bool:
@@ -55,8 +58,8 @@ async def common_membership(cluster: SimulatedCluster) -> Membership:
     views = [membership(node) for node in cluster.running()]
     assert views == [views[0]] * len(views)
     for node in cluster.running():
-        await node.runtime.context.executors.storage.run(lambda: None)
-        assert node.runtime.storage.membership() == views[0]
+        await inside(node).part(Executors).storage.run(lambda: None)
+        assert inside(node).storage.membership() == views[0]
     return views[0]
 
 
@@ -253,8 +256,8 @@ async def test_messages_of_non_members_are_ignored(
     )
     for kind, sender in itertools.product(kinds, (removed.id, 77)):
         message = Message(kind, to=leader.id, from_=sender, term=term(leader), index=9)
-        await leader.runtime.context.queue.put_messages([message])
-    leader.runtime.context.queue.put_call(lambda raw: raw.report_unreachable(77))
+        await inside(leader).part(ReadyLoopQueue).put_messages([message])
+    inside(leader).part(ReadyLoopQueue).put_call(lambda raw: raw.report_unreachable(77))
     assert await leader.raft.propose(b"x") == b"x:1"
     assert leader.running
 

@@ -9,6 +9,7 @@ import pytest
 
 from raftify import InitialRole, Peer, Raft
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected, NoLeader
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.support.ports import free_address
 
@@ -30,7 +31,7 @@ async def test_one_call_creates_the_cluster(tmp_path: Path) -> None:
         membership = await nodes[1].raft.initialize(members)
         assert membership.conf_state.voters == (1, 2, 3)
         # The membership has been persisted.
-        assert without_store_ids(nodes[1].raft._node.storage.membership()) == without_store_ids(
+        assert without_store_ids(inside(nodes[1].raft).storage.membership()) == without_store_ids(
             membership
         )
         await cluster.leader()
@@ -104,7 +105,7 @@ async def test_a_joining_node_cannot_be_initialized(tmp_path: Path) -> None:
         await cluster.stop(first_node)
         joiner = cluster.start(ticket.reserved_id, address)
         joining = asyncio.create_task(joiner.raft.join_cluster([ticket], timeout=30))
-        await joiner.raft.wait(10).until(lambda _: joiner.raft._node.state.cluster_uid != "")
+        await joiner.raft.wait(10).until(lambda _: inside(joiner.raft).state.cluster_uid != "")
         with pytest.raises(JoinRejected, match="with a ticket"):
             await joiner.raft.initialize({joiner.id: address})
         cluster.restart(first_node)
@@ -137,4 +138,4 @@ async def test_invalid_members_are_rejected(
         (node,), _ = start_waiting(cluster, 1)
         with pytest.raises(kind, match=message):
             await node.raft.initialize(members)  # type: ignore[arg-type]
-        assert node.raft._node.storage.last_index() == 0
+        assert inside(node.raft).storage.last_index() == 0

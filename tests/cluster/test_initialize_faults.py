@@ -14,11 +14,13 @@ import pytest
 
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import ConfChangeRejected, OutcomeUnknown, RaftifyError, StoreIdMismatch
+from raftify.node.shared.loop_queue import ReadyLoopQueue
 from raftify.peers import Membership, Peers
 from raftify.storage.history.backup_file import find_header
 from raftify.storage.log_state import bootstrap_state
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.node.snapshots.test_backups import download
+from tests.support.inspection import inside
 from tests.support.simulation import membership, simulated, tally
 
 
@@ -76,8 +78,7 @@ async def _initialize_and_return(
     await cluster.converge()
     # Each node adds its store id to the membership.
     peers = {
-        node.id: replace(initial.peers[node.id], store_id=node.runtime.state.identity.store_id)
-        for node in nodes
+        node.id: replace(initial.peers[node.id], store_id=inside(node).store_id) for node in nodes
     }
     await cluster.until(lambda: all(membership(node).peers == peers for node in nodes))
     expected = replace(initial, peers=peers, index=0)
@@ -152,11 +153,11 @@ async def test_queued_messages_of_another_cluster_are_dropped_after_the_first_sn
         Message(MessageType.SNAPSHOT, to=3, from_=2, term=3, snapshot=second),
         Message(MessageType.APPEND, to=3, from_=2, term=3, index=1, log_term=1, entries=[entry]),
     ]
-    await node.runtime.context.queue.put_messages(messages)
+    await inside(node).part(ReadyLoopQueue).put_messages(messages)
     await node.raft.wait(10).applied_index_at_least(1)
-    assert node.runtime.state.term == 2
-    assert node.runtime.storage.last_index() == 1
-    assert node.runtime.storage.membership() == membership(node) == ours
+    assert inside(node).term == 2
+    assert inside(node).storage.last_index() == 1
+    assert inside(node).storage.membership() == membership(node) == ours
 
 
 @simulated(0, invariants=False)

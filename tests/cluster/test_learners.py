@@ -12,9 +12,11 @@ from raftify.cluster.join import ask_to_join
 from raftify.cluster.promotion import JoiningMembers
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfChangeRejected, DeadlineExceeded, StateMachineError
+from raftify.node.shared.context import NodeContext
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.records import encode_peers
 from raftify.wire.report import RunningState
+from tests.support.inspection import inside
 from tests.support.lifecycle import (
     Journal,
     Machine,
@@ -168,16 +170,16 @@ async def test_a_learner_whose_apply_fails_does_not_become_a_voter(
     await leader.raft.propose(b"y")
     await has_begun.wait()
     if is_automatic:
-        peer = replace(leader.runtime.state.membership.peers[new.id], is_joining=True)
+        peer = replace(inside(leader).membership.peers[new.id], is_joining=True)
         single = ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, new.id)
         change = ConfChangeV2(changes=(single,), context=encode_peers([peer]))
-        await leader.runtime.api.change_config(change, timeout=5)
+        await inside(leader).api.change_config(change, timeout=5)
         await asyncio.sleep(10)  # virtual time
     else:
         with pytest.raises(ConfChangeRejected, match="has not applied its log"):
             await leader.raft.change_config(add=[new.id])
     may_fail.set()
-    await cluster.until(lambda: bool(new.runtime.state.pause))
+    await cluster.until(lambda: bool(inside(new).pause))
     assert voters(leader) == {leader.name}
     await leader.raft.propose(b"z")
 
@@ -188,13 +190,13 @@ async def test_an_accepted_learner_demands_a_proof(cluster: SimulatedCluster) ->
     ticket = await cluster.ticket(node, leader)
     node.start(ticket.reserved_id)
     cluster.nodes[node.id] = node
-    context = node.runtime.context
-    await cluster.until(lambda: context.state.running is RunningState.RUNNING)
-    expected_before = context.state.start.expects_proof
+    context, state = inside(node).part(NodeContext), inside(node).state
+    await cluster.until(lambda: state.running is RunningState.RUNNING)
+    expected_before = state.start.expects_proof
     await ask_to_join(
         context, leader.raft.change_config, ticket.peers, wait_for_vote=False, timeout=5
     )
-    assert (expected_before, context.state.start.expects_proof) == (False, True)
+    assert (expected_before, state.start.expects_proof) == (False, True)
     await cluster.until(lambda: node.id in membership(node).conf_state.voters)
 
 

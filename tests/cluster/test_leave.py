@@ -17,7 +17,9 @@ from raftify.errors import (
     NodeRemoved,
     NoLeader,
 )
+from raftify.node.leader.transfer import LeaderTransfer
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.simulation import follower, membership, one, simulated
 
 ADD, REMOVE = ConfChangeType.ADD_NODE, ConfChangeType.REMOVE_NODE
@@ -27,7 +29,7 @@ def disable_leader_transfer(leader: SimulatedNode) -> None:
     async def no_transfer(**_: object) -> None:
         """Do nothing, as if the transfer had timed out."""
 
-    leader.runtime.parts.transfer.transfer_unless_recent = no_transfer  # type: ignore[method-assign]
+    inside(leader).part(LeaderTransfer).transfer_unless_recent = no_transfer  # type: ignore[method-assign]
 
 
 @simulated(2)
@@ -38,9 +40,9 @@ async def test_the_last_follower_can_commit_after_its_leader_removed_itself(
     the other node. The call must return only after the other node has persisted the removal."""
     leader, other = await cluster.leader(), await follower(cluster)
     disable_leader_transfer(leader)
-    index = other.runtime.storage.last_index() + 1
+    index = inside(other).storage.last_index() + 1
     change = asyncio.create_task(leader.raft.change_config(one(REMOVE, leader.id)))
-    await cluster.until(lambda: other.runtime.storage.last_index() >= index, 10)
+    await cluster.until(lambda: inside(other).storage.last_index() >= index, 10)
     # The follower's response still arrives. The commit index of the leader does not.
     cluster.network.cut(leader.name, other.name)
     await cluster.until(lambda: not membership(leader).is_member(leader.id), 10)
@@ -66,9 +68,9 @@ async def start_leaving(
     """
     leader, other = await cluster.leader(), await follower(cluster)
     disable_leader_transfer(leader)
-    index = other.runtime.storage.last_index() + 1
+    index = inside(other).storage.last_index() + 1
     leaving = asyncio.create_task(leader.raft.leave(timeout=20))
-    await cluster.until(lambda: other.runtime.storage.last_index() >= index, 10)
+    await cluster.until(lambda: inside(other).storage.last_index() >= index, 10)
     cluster.network.cut(leader.name, other.name)
     await cluster.until(lambda: not membership(leader).is_member(leader.id), 10)
     other.crash()
@@ -113,7 +115,7 @@ async def test_a_leader_transfers_leadership_before_it_removes_itself(
     left = await leader.raft.change_config(remove=[leader.id])
     assert left.conf_state.voters == (other.id,)
     assert other.raft.is_leader()
-    assert other.runtime.state.durable_membership.index == left.index
+    assert inside(other).durable_membership.index == left.index
     with pytest.raises(NodeRemoved):
         await leader.outcome()
 

@@ -8,6 +8,7 @@ import logging
 import pytest
 
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.lifecycle import (
     Journal,
     add_machines,
@@ -76,7 +77,7 @@ async def test_a_lost_disk_is_replaced(cluster: SimulatedCluster[Journal]) -> No
     assert b.id == 4
     assert "before" in b.machine.entries
     await cluster.converge()
-    assert a.runtime.state.membership.conf_state.voters == (1, 3, 4)
+    assert inside(a).voters == (1, 3, 4)
 
 
 @pytest.mark.slow
@@ -104,7 +105,7 @@ async def test_all_addresses_change(cluster: SimulatedCluster[Journal]) -> None:
     await start(*machines)
     assert "before" in machines[2].machine.entries
     await asyncio.sleep(10)
-    peers = machines[0].runtime.state.membership.peers
+    peers = inside(machines[0]).membership.peers
     assert [peer.address for peer in peers.values()] == ["n1:7001", "n2:7001", "n3:7001"]
 
 
@@ -118,7 +119,7 @@ async def test_an_initial_member_without_its_disk_does_not_create_a_second_clust
     await start(b, c)
     a.wipe()
     await start(a)
-    assert a.runtime.state.cluster_uid == b.runtime.state.cluster_uid
+    assert inside(a).state.cluster_uid == inside(b).state.cluster_uid
 
 
 @pytest.mark.slow
@@ -161,13 +162,11 @@ async def test_a_name_that_was_added_later_identifies_the_machine(
     c.crash()
     set_known([c], machines, name="third")
     await start(c)
-    await cluster.until(
-        lambda: any(p.name == "third" for p in a.runtime.state.membership.peers.values())
-    )
+    await cluster.until(lambda: any(p.name == "third" for p in inside(a).membership.peers.values()))
     c.wipe()
     c.address = "n3:7001"
     await start(c)
-    await cluster.until(lambda: a.runtime.state.membership.conf_state.voters == (1, 2, 4))
+    await cluster.until(lambda: inside(a).voters == (1, 2, 4))
 
 
 @pytest.mark.slow
@@ -199,6 +198,6 @@ async def test_nodes_that_stop_after_the_creation_have_not_lost_their_disks(
     c.crash()
     for _ in range(200):
         await asyncio.sleep(0.1)
-        assert "lost" not in a.runtime.state.start.waiting_for
-    assert "for an answer of" in a.runtime.state.start.waiting_for
-    assert a.runtime.report().is_waiting_for_leader
+        assert "lost" not in inside(a).waiting_for
+    assert "for an answer of" in inside(a).waiting_for
+    assert inside(a).report().is_waiting_for_leader

@@ -24,6 +24,7 @@ from raftify.storage.records.store import RecordStorage
 from raftify.storage.restart_files import RestartFiles
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.report import RunningState
+from tests.support.inspection import inside
 from tests.support.lifecycle import (
     Journal,
     Machine,
@@ -352,11 +353,11 @@ async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(
     await start(b)
     recover(test)
     test.start()
-    await cluster.until(lambda: test.runtime.state.running is RunningState.RUNNING)
+    await cluster.until(lambda: inside(test).state.running is RunningState.RUNNING)
     if claims_address:
-        test.runtime.state.setup = replace(test.runtime.state.setup, address=b.address)
+        inside(test).state.setup = replace(inside(test).state.setup, address=b.address)
         for machine in (a, b, c):
-            await machine.runtime.api.discover(test.address, "recovered", timeout=1)
+            await inside(machine).api.discover(test.address, "recovered", timeout=1)
     await asyncio.sleep(30)
     assert all(machine.running for machine in (a, b, c))
     assert await can_write(a)
@@ -496,13 +497,13 @@ async def test_the_term_after_a_recovery_is_higher_than_all_earlier_ones(
         leader = await cluster.leader()
         await leader.raft.admin.step_down()
         await leader.raft.admin.campaign()
-    latest = (await cluster.leader()).runtime.state.term
-    assert latest > a.runtime.state.term + 3
+    latest = inside(await cluster.leader()).term
+    assert latest > inside(a).term + 3
     b.crash()
     c.crash()
     recover(a)
     await start(a)
-    assert a.runtime.state.term > latest
+    assert inside(a).term > latest
 
 
 def test_a_copy_with_a_log_conflict_is_not_set_aside(tmp_path: Path) -> None:

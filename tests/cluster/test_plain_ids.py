@@ -11,6 +11,7 @@ from raftify import ClusterJoinTicket, Peer, Raft
 from raftify.errors import ConfigError, DeadlineExceeded, NoLeader
 from raftify.peers import Address
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
 from tests.support.simulation import simulated
@@ -27,7 +28,7 @@ async def test_a_ticket_can_pass_through_json(tmp_path: Path, with_peers: bool) 
         first = await cluster.bootstrap()
         await first.raft.propose(b"a")
         text = (await Raft.request_id(free_address(), first.address)).to_json()
-        identity = first.raft._node.storage.identity()
+        identity = inside(first.raft).storage.identity()
         assert identity is not None
         assert identity.store_id not in text
         ticket = ClusterJoinTicket.from_json(text)

@@ -16,6 +16,7 @@ from raftify.config import Config
 from raftify.errors import ConfigError, RaftifyError, StateMachineError, StorageCorrupted
 from raftify.peers import Address
 from raftify.storage import MemStorage, StableStorage, WriteBatch
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -95,7 +96,7 @@ async def test_the_new_cluster_has_another_uid(tmp_path: Path) -> None:
         identity, cluster_uid = old.identity(), old.membership().cluster_uid
         old.close()
         assert identity is not None
-        new_cluster_uid = node.raft._node.state.membership.cluster_uid
+        new_cluster_uid = inside(node.raft).membership.cluster_uid
         assert new_cluster_uid not in ("", cluster_uid)
 
 

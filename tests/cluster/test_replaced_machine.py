@@ -7,8 +7,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from raftify.core.types import ConfState
+from raftify.health.readiness import Readiness
 from raftify.peers import Membership, Peer
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.lifecycle import Client, Journal, Machine, add_machines, start, with_machines
 
 
@@ -37,10 +39,10 @@ def test_an_operator_removes_a_node_permanently() -> None:
 
 async def probe_passes(machine: Machine) -> None:
     """Return at the first moment at which /readyz would pass."""
-    node = machine.runtime
+    state, readiness = inside(machine).state, inside(machine).part(Readiness)
     await machine.call(
-        lambda _: node.state.wait_until(
-            lambda: not node.readiness.read().caught_up, timeout=60, what="readiness"
+        lambda _: state.wait_until(
+            lambda: not readiness.read().caught_up, timeout=60, what="readiness"
         )
     )
 
@@ -77,7 +79,7 @@ async def test_any_other_member_can_stop_as_soon_as_the_replaced_machine_is_read
     cluster.network.set_link(leader.name, follower.name, LinkConditions(delay=0.1))
     replaced.wipe()
     replaced.start()
-    await cluster.until(lambda: replaced.runtime.state.leader_id != 0)
+    await cluster.until(lambda: inside(replaced).leader_id != 0)
     await wait(replaced)
 
     if fault == "the leader crashes":

@@ -14,6 +14,7 @@ from raftify.errors import ConfChangeRejected, DeadlineExceeded
 from raftify.peers import Peer
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.wire.records import encode_peers
+from tests.support.inspection import inside
 from tests.support.lifecycle import Journal, can_write
 
 
@@ -24,10 +25,10 @@ def test_an_unreachable_new_voter_stays_a_learner() -> None:
         (node,) = await cluster.start(1)
         with pytest.raises(DeadlineExceeded, match=r"not receive and apply .*: wrong:1 \(node 2\)"):
             await node.raft.change_config(add={2: "wrong:1"}, timeout=10)
-        assert node.runtime.state.membership.conf_state.voters == (1,)
+        assert inside(node).voters == (1,)
         assert await can_write(node)
         await node.raft.change_config(remove=[2])
-        assert node.runtime.state.membership.member_ids() == {1}
+        assert inside(node).membership.member_ids() == {1}
 
     simulate(scenario, machine=Journal)
 
@@ -56,7 +57,7 @@ def test_an_unreachable_voter_is_not_added_with_a_joint_configuration(transition
         (node,) = await cluster.start(1)
         with pytest.raises(DeadlineExceeded, match=r"missing entries to \S+ \(node 2\)"):
             await node.raft.change_config(change, timeout=10)
-        assert node.runtime.state.membership.conf_state.voters == (1,)
+        assert inside(node).voters == (1,)
         assert await can_write(node)
 
     simulate(scenario, machine=Journal)

@@ -15,6 +15,7 @@ import pytest
 from raftify.cluster.own_membership import OwnMembership
 from raftify.errors import CommittedLogConflict
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.simulation import simulated
 
 
@@ -25,7 +26,7 @@ def _no_store_ids_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def knows_store_id(node: SimulatedNode, other: SimulatedNode) -> bool:
-    return node.runtime.storage.known_store_ids().get(other.id) is not None
+    return inside(node).storage.known_store_ids().get(other.id) is not None
 
 
 async def wait_for_store_ids(cluster: SimulatedCluster) -> None:
@@ -51,7 +52,7 @@ async def test_a_wiped_node_does_not_elect_a_leader_without_its_acknowledged_ent
     cluster.network.cut(lagging.name, leader.name)
     for number in range(10):
         await leader.raft.propose(f"k{number}".encode())
-    committed = leader.runtime.state.committed
+    committed = inside(leader).committed
     peers = leader.raft.get_peers()
     wiped.wipe()
     if with_peers:
@@ -59,7 +60,7 @@ async def test_a_wiped_node_does_not_elect_a_leader_without_its_acknowledged_ent
     wiped.start(None if with_peers else wiped.id)
     leader.crash()
     await asyncio.sleep(20)
-    assert lagging.runtime.storage.last_index() < committed
+    assert inside(lagging).storage.last_index() < committed
     assert not lagging.leads
     assert not (wiped.running and wiped.leads)
     # The wiped node has no vote. After the restart of the leader, the two other nodes have a
@@ -100,7 +101,7 @@ async def test_a_member_keeps_acknowledged_writes_that_an_old_disk_has_lost(
     with pytest.raises(CommittedLogConflict, match="KEEP THE DATA OF THIS NODE"):
         await asyncio.wait_for(member.outcome(), 60)
     assert member.view.disk.last_index == last_index
-    assert leader.runtime.context.raw.raft.tracker.progress[member.id].matched <= old_index
+    assert inside(leader).raw.raft.tracker.progress[member.id].matched <= old_index
     assert await leader.raft.propose(b"after") == b"after:1"
     # A supervisor starts it again. It must refuse before a leader can send it a snapshot.
     cluster.network.isolate(member.name)
@@ -123,7 +124,7 @@ async def test_store_ids_are_exchanged_after_a_partition_at_startup(
     cluster.network.isolate(isolated.name)
     for node in nodes:
         for other in nodes:
-            node.runtime.storage.save_peer_store_id(other.id, "")
+            inside(node).storage.save_peer_store_id(other.id, "")
         node.crash()
     for node in nodes:
         node.start()

@@ -9,6 +9,7 @@ import pytest
 from raftify import Config, LmdbStorage, MemStorage, Raft, create_client
 from raftify.cli.main import make_parser
 from raftify.errors import StorageIdentityMismatch, TransportError
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
@@ -38,7 +39,7 @@ def test_the_cli_reads_it_unless_it_has_the_option(monkeypatch: pytest.MonkeyPat
 async def name_after_start(directory: Path, address: str) -> str:
     async with (
         Raft.bootstrap(1, address, LmdbStorage.create(directory), Tally()) as raft,
-        create_client(address, cluster_id=raft._node.config.cluster_id) as client,
+        create_client(address, cluster_id=inside(raft).part(Config).cluster_id) as client,
     ):
         return (await client.get_cluster_view()).cluster_id
 

@@ -19,6 +19,7 @@ from raftify.entries.zones import ZoneError
 from raftify.errors import UnsupportedCommand
 from raftify.machines import values as state_values
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.simulation import has_paused, simulated
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -193,7 +194,7 @@ async def test_a_member_without_these_rules_pauses_and_names_the_zone(
         member.start()
         await cluster.until(lambda: has_paused(member))
         assert "the time zone 'Europe/Berlin'" in caplog.text
-        assert "Europe/Berlin" in member.runtime.state.pause
+        assert "Europe/Berlin" in inside(member).pause
         assert member.machine.meetings == []
         with pytest.raises(UnsupportedCommand, match="Europe/Berlin"):
             await cluster.client().propose(b'{"NextWeek":{"at":"%b"}}' % TEXT.encode())
@@ -214,7 +215,7 @@ async def test_a_member_without_the_zone_also_pauses_at_a_copy_of_the_state(
         member.start()
         await asyncio.sleep(20)
         assert member in cluster.running()
-        assert "Europe/Berlin" in member.runtime.state.pause
+        assert "Europe/Berlin" in inside(member).pause
     member.crash()
     member.start()
     await cluster.converge()

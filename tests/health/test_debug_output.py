@@ -11,6 +11,7 @@ import pytest
 
 from raftify import create_client
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
@@ -25,12 +26,12 @@ class Revealing(Tally):
 async def test_debug_output_has_no_data_and_no_store_ids(cluster: SimulatedCluster) -> None:
     leader, joined = await cluster.leader(), await cluster.join()
     await leader.raft.propose(b"secret" * 600)
-    remote = json.dumps((await leader.runtime.api.inspect(timeout=1)).as_dict())
+    remote = json.dumps((await inside(leader).api.inspect(timeout=1)).as_dict())
     assert len(remote) < len("secret" * 600)
     assert b"secret".hex() not in remote
     both = remote + json.dumps(asdict(replace(leader.raft.admin.inspect(), peers={})), default=str)
     assert "secret" not in both
-    for text in (node.runtime.state.identity.store_id for node in (leader, joined)):
+    for text in (inside(node).store_id for node in (leader, joined)):
         assert text not in both
         assert text.encode().hex() not in both
 

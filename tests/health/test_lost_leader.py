@@ -15,9 +15,11 @@ from raftify import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.errors import PeerUnreachable
 from raftify.health.lost_leader import LostLeaderCheck
+from raftify.node.shared.degradation import ClusterHealth
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode, simulate
 from raftify.testing.simulation.network import Host
 from raftify.testing.simulation.transport import SimulatedTransport
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
 
@@ -48,7 +50,7 @@ async def measured_nodes(cluster: SimulatedCluster) -> list[SimulatedNode]:
     """Return the leader and then the other nodes, when all have measured their round trips."""
 
     def has_measured(node: SimulatedNode) -> bool:
-        own = node.runtime.context.health.members.get(node.runtime.state.node_id)
+        own = inside(node).part(ClusterHealth).members.get(inside(node).state.node_id)
         return own is not None and len(own.links) == len(cluster.running()) - 1
 
     await cluster.until(lambda: all(map(has_measured, cluster.running())))
@@ -73,10 +75,10 @@ async def downtime(cluster: SimulatedCluster, propose: Callable[..., Any]) -> fl
 
 async def keeps_its_term(cluster: SimulatedCluster, leader: SimulatedNode) -> bool:
     """End all faults. Return True if no election has begun, or begins now."""
-    term = leader.runtime.state.term
+    term = inside(leader).term
     cluster.heal()
     await asyncio.sleep(1.2)
-    return all(node.runtime.state.term == term for node in cluster.running())
+    return all(inside(node).term == term for node in cluster.running())
 
 
 # -- a fast election ------------------------------------------------------------------------
@@ -158,7 +160,7 @@ async def test_a_stall_on_a_bad_network_causes_no_election(
     cluster.network.set_conditions(conditions)
     await cluster.start(3)
     await asyncio.sleep(5)
-    assert (await cluster.leader()).runtime.state.term == 2
+    assert inside(await cluster.leader()).term == 2
     assert not await causes_election(cluster, 0.6, [0], [])
 
 
@@ -172,10 +174,10 @@ async def test_repeated_stalls_of_all_nodes_cause_no_election(cluster: Simulated
             await asyncio.sleep(0.02)
 
     nodes = await measured_nodes(cluster)
-    term = nodes[0].runtime.state.term
+    term = inside(nodes[0]).term
     await asyncio.gather(*map(stall, nodes))
     assert await keeps_its_term(cluster, nodes[0])
-    assert nodes[0].runtime.state.term == term
+    assert inside(nodes[0]).term == term
 
 
 @simulated()
@@ -339,7 +341,7 @@ async def test_a_lone_suspicion_does_not_delay_the_ordinary_election(
     async def always_answered(_node_id: int, _pauses: Sequence[float]) -> bool:
         return True
 
-    other.runtime.context.transport.try_connection = always_answered  # type: ignore[assignment]
+    inside(other).transport.try_connection = always_answered  # type: ignore[assignment]
     cluster.network.cut(leader.name, other.name)
     await leader.raft.propose(b"only on one follower")
     lose(cluster, leader)
@@ -362,5 +364,5 @@ async def test_rare_heartbeats_are_no_silence_for_a_forwarded_call(cluster, idle
     leader = await cluster.leader()
     caller, target = [node for node in cluster.running() if node is not leader]
     await asyncio.sleep(idle_seconds)
-    await caller.raft.admin.transfer_leader(target.runtime.state.node_id)
+    await caller.raft.admin.transfer_leader(inside(target).state.node_id)
     assert target.raft.is_leader()

@@ -10,9 +10,11 @@ from dataclasses import replace
 import pytest
 
 from raftify.errors import MalformedMessage, RaftifyError
+from raftify.node.shared.degradation import ClusterHealth
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from raftify.wire.probe import Probe, decode_probe, encode_probe
 from raftify.wire.report import LinkHealth, MemberHealth
+from tests.support.inspection import inside
 from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated, until
 
@@ -38,7 +40,7 @@ async def observe(cluster: Cluster, seconds: float) -> set[Found]:
 
 
 def degraded(node: SimulatedNode) -> set[Found]:
-    return {(each.node_id, each.kind, each.is_warning) for each in node.runtime.report().degraded}
+    return {(each.node_id, each.kind, each.is_warning) for each in inside(node).report().degraded}
 
 
 def set_links(cluster: Cluster, conditions: LinkConditions, *ids: int) -> None:
@@ -93,7 +95,7 @@ async def test_a_slow_first_flush_needs_a_second_one(cluster: Cluster, is_stall:
     assert leader.leads
     assert not degraded(leader)
     # Transfers and elections need the value, and so does the comparison with a hanging disk.
-    health = cluster.nodes[2].runtime.context.health
+    health = inside(cluster.nodes[2]).part(ClusterHealth)
     assert (health.members[1].disk_seconds or 0) > 0.1
     assert health.is_suspect(1)  # so no transfer prefers it
     if is_stall:
@@ -119,7 +121,7 @@ async def test_lost_messages_are_attributed_to_the_network(
     network.heal()
     await observe(cluster, 12)
     assert not await observe(cluster, 1)
-    assert (node.runtime.report().health.links[1].reconnects > 0) == is_flapping
+    assert (inside(node).report().health.links[1].reconnects > 0) == is_flapping
 
 
 @simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
@@ -129,7 +131,7 @@ async def test_no_member_is_degraded_if_all_are_slow(cluster: Cluster) -> None:
     for node in cluster.running():
         node.disk_latency, node.apply_latency = 0.5, 2.0
     assert not await observe(cluster, 20)
-    health = cluster.nodes[1].runtime.report().health
+    health = inside(cluster.nodes[1]).report().health
     assert health.disk_seconds == pytest.approx(0.5, abs=0.25)
     assert health.links[2].round_trip_seconds == pytest.approx(0.2, abs=0.01)
     assert health.links[2].clock_seconds == pytest.approx(0, abs=0.01)

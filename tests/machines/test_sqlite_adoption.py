@@ -14,6 +14,7 @@ from raftify import Config, ConfigError, MemStorage, Raft, SqliteStateMachine
 from raftify.errors import StateMachineError, StorageError
 from raftify.testing.simulation import SimulatedCluster
 from tests.machines.test_sqlite import Sql
+from tests.support.inspection import inside
 from tests.support.ports import free_address
 from tests.support.simulation import simulated, start_with
 
@@ -193,7 +194,7 @@ async def test_a_list_of_machines_of_which_one_has_the_file_creates_no_cluster(
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(cluster.start(3), 10)
     nodes = cluster.running()
-    assert ["first states" in node.runtime.state.start.waiting_for for node in nodes] == [True] * 3
+    assert ["first states" in inside(node).waiting_for for node in nodes] == [True] * 3
     assert nodes[1].machine.path.read_bytes() == nodes[1].machine.before
 
 

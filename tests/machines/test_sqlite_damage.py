@@ -20,6 +20,7 @@ from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import ProblemKind
 from tests.machines.test_sqlite import Sql
 from tests.support.cli_process import CliProcess
+from tests.support.inspection import inside
 from tests.support.ports import free_address
 from tests.support.simulation import follower, simulated
 
@@ -71,7 +72,7 @@ async def assert_repaired(cluster: Cluster, node: SimulatedNode[Any], birds: byt
     assert [each.machine.query(FIND) for each in cluster.nodes.values()] == [birds] * len(
         cluster.running()
     )
-    problems = [p for each in cluster.running() for p in each.runtime.report().problems]
+    problems = [p for each in cluster.running() for p in inside(each).report().problems]
     found = [(p.node_id, p.kind, p.is_warning) for p in problems if p.kind != ProblemKind.METHOD]
     assert found == [(node.id, ProblemKind.DISK, True)]
     assert Path(f"{node.machine.path}-damaged").exists()  # noqa: ASYNC240 - a simulation
@@ -98,7 +99,7 @@ async def test_a_snapshot_of_a_damaged_file_fails_and_repairs_it(cluster: Cluste
     damage(leader.machine)
     with pytest.raises(StateMachineError, match="damaged"):
         await leader.raft.admin.make_snapshot()
-    (problem,) = (p for p in leader.runtime.report().problems if not p.is_warning)
+    (problem,) = (p for p in inside(leader).report().problems if not p.is_warning)
     assert (problem.kind, problem.name) == (ProblemKind.DISK, "state")
     await cluster.join()
     await assert_repaired(cluster, leader, b"owl tit")
@@ -147,7 +148,7 @@ async def test_damage_that_returns_at_once_causes_a_pause(cluster: Cluster) -> N
     with pytest.raises(QueryFailed):
         await node.raft.query(FIND)
     await asyncio.sleep(10)
-    assert (len(restores), node.running, bool(node.runtime.state.pause)) == (1, True, True)
+    assert (len(restores), node.running, bool(inside(node).pause)) == (1, True, True)
 
 
 def test_a_changed_function_or_collation_is_no_damage(tmp_path: Path) -> None:
@@ -181,7 +182,7 @@ async def test_a_follower_without_space_for_a_restore_pauses_until_it_has_space(
         patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
         node.start()
         await asyncio.sleep(10)
-        assert "1 MiB free" in node.runtime.state.pause
+        assert "1 MiB free" in inside(node).pause
         await leader.raft.propose(b"INSERT INTO birds VALUES ('tit')")
     await cluster.converge()
     assert (node.machine.query(FIND), node.start_count) == (b"owl owl owl tit", 2)

@@ -13,8 +13,10 @@ from raftify import Raft, create_client
 from raftify.errors import RaftifyError, RejectEntry
 from raftify.monitoring.prometheus import _samples
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
+from raftify.testing.simulation.instrumentation import InstrumentedNode
 from raftify.transport.interface import Health
 from raftify.wire.problem import Problem
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally
 from tests.support.simulation import FEW_HEARTBEATS, simulated
@@ -81,8 +83,7 @@ async def test_a_burst_is_one_sample_and_each_error_counts(cluster: SimulatedClu
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_the_measurements_of_members(cluster: SimulatedCluster) -> None:
     raft, slow = cluster.nodes[1].raft, cluster.nodes[3]
-    runtime: Any = cluster.nodes[2].runtime
-    runtime.wall_clock_offset = 60
+    inside(cluster.nodes[2]).part(InstrumentedNode).wall_clock_offset = 60
     cluster.network.set_link("n1", "n2", LinkConditions(delay=0.02))
     slow.stall()
     await raft.propose(b"x")

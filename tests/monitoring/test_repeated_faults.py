@@ -6,7 +6,9 @@ import asyncio
 
 import pytest
 
+from raftify.node.shared.call_records import CallRecords
 from raftify.wire.problem import ProblemKind
+from tests.support.inspection import inside
 from tests.support.releases.failures import begin, fail
 from tests.support.releases.site import Node, Site, at_site
 
@@ -28,6 +30,6 @@ async def test_the_warning_has_the_time_of_the_last_failed_entry(site: Site) -> 
 async def test_the_warning_has_the_time_of_the_last_failed_method(site: Site) -> None:
     (node,) = await begin(site, 1)
     for seconds in (40, 5):
-        node.runtime.call_records.record_failure("query", KeyError())
+        inside(node).part(CallRecords).record_failure("query", KeyError())
         await asyncio.sleep(seconds)
         assert ages(node, ProblemKind.METHOD) == [pytest.approx(seconds, abs=1.5)]

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftify.client import create_client
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally
 from tests.support.ports import free_address
@@ -39,7 +40,7 @@ async def follower_of(cluster: LocalCluster) -> LocalNode:
 
 async def wait_for_address(node: LocalNode, moved: LocalNode) -> None:
     """Wait until `node` knows the current address of `moved`."""
-    state = node.raft._node.state
+    state = inside(node.raft).state
     await state.wait_until(
         lambda: state.membership.address_of(moved.id) == moved.address,
         timeout=15,

@@ -16,6 +16,7 @@ from raftify.errors import DeadlineExceeded, NodeStopped, Overloaded, QueryFaile
 from raftify.node.apply.queries import _CoroutineQueries
 from raftify.node.reads import ReadBatcher
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.local_cluster import make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
@@ -65,7 +66,7 @@ class Scripted(Tally):
 
 @simulated(machine=Inverse)
 async def test_concurrent_reads_share_one_request(cluster: SimulatedCluster) -> None:
-    api, raft = (await cluster.leader()).runtime.api, (await follower(cluster)).raft
+    api, raft = inside(await cluster.leader()).api, (await follower(cluster)).raft
     await raft.read_index()
     with patch.object(api, "read_index", wraps=api.read_index) as request:
         failed, *results = await asyncio.gather(
@@ -206,7 +207,7 @@ async def test_a_cancellation_interrupts_only_its_own_coroutine(
     cluster: SimulatedCluster[Scripted], is_ending: bool
 ) -> None:
     node = await cluster.leader()
-    api = node.runtime.api
+    api = inside(node).api
     first, second = (asyncio.ensure_future(api.query(q, timeout=5)) for q in (b"wait", b"sleep"))
     await asyncio.sleep(1)
     assert node.machine.gate is not None

@@ -21,6 +21,7 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.simulation import simulated, tally
 
@@ -46,7 +47,7 @@ class Slow(Tally):
 
 
 def terms(cluster: SimulatedCluster) -> set[int]:
-    return {node.runtime.state.term for node in cluster.running()}
+    return {inside(node).term for node in cluster.running()}
 
 
 @pytest.mark.parametrize("slow", ["apply", "snapshot", "restore"])
@@ -126,7 +127,7 @@ async def test_a_snapshot_is_created_while_another_one_is_received(
     cluster.network.heal()
     await asyncio.sleep(5)
     assert not creating.done()
-    assert late.runtime.storage.first_index() > late.runtime.state.applied + 1
+    assert inside(late).storage.first_index() > inside(late).applied + 1
     await asyncio.gather(creating, return_exceptions=True)
     await cluster.wait_applied()
     assert late.running
@@ -181,7 +182,7 @@ async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluste
     leader = await cluster.leader()
     leader.raft.admin.runtime_config.tick = False  # it does not notice that it has no quorum
     cluster.network.isolate(leader.name)
-    last = leader.runtime.storage.last_index()
+    last = inside(leader).storage.last_index()
     outcomes = []
     for _ in range(10):
         outcomes.append(await propose_many(leader, 100, size=5000, timeout=0.5))
@@ -189,7 +190,7 @@ async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluste
     assert {outcome for batch in outcomes for outcome in batch} <= {
         Overloaded.__name__, DeadlineExceeded.__name__, NoLeader.__name__
     }  # fmt: skip
-    assert leader.runtime.storage.last_index() - last <= 100_000 // 5000 + 1
+    assert inside(leader).storage.last_index() - last <= 100_000 // 5000 + 1
     leader.raft.admin.runtime_config.tick = True
     cluster.network.heal()
     await asyncio.sleep(5)

@@ -12,6 +12,7 @@ import pytest
 
 from raftify.errors import RaftifyError, Rejected
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.lifecycle import Journal, can_write
 from tests.support.simulation import follower, simulated
 
@@ -49,7 +50,7 @@ async def test_a_read_sees_each_acknowledged_write(cluster: Cluster) -> None:
     other.disk_latency = 0.001
     old.raft.admin.runtime_config.tick = False  # it does not notice that it has no quorum
     cluster.network.isolate(old.name)
-    await cluster.until(lambda: other.runtime.state.leader_id not in (0, old.id))
+    await cluster.until(lambda: inside(other).leader_id not in (0, old.id))
     assert await can_write(other, "second")
     assert old.leads
     with pytest.raises(RaftifyError):  # its state lacks "second"
@@ -113,7 +114,7 @@ async def test_a_steady_load_enlarges_neither_the_memory_nor_the_log(cluster: Cl
             await node.raft.read_index()
         await asyncio.sleep(5)  # the members take their snapshots in turn
         for each in cluster.running():
-            storage = each.runtime.storage
+            storage = inside(each).storage
             assert storage.last_index() - storage.first_index() < writes // 2
         counts.append(count_references())
     assert counts[-1] - counts[-2] < writes // 2

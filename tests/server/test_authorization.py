@@ -24,6 +24,7 @@ from raftify.peers import DiscoveryAnswer, Peer, fingerprint
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from raftify.testing.simulation.transport import simulated_remote
 from raftify.transport.interface import PeerApi
+from tests.support.inspection import inside
 from tests.support.lifecycle import Client, Journal, add_machines, start, voters
 from tests.support.simulated_attacker import HOST, UNUSED_ID, deliver, forged_handshake, open_stream
 from tests.support.simulation import follower, inject_message, membership, simulated
@@ -32,14 +33,14 @@ Cluster = SimulatedCluster[Journal]
 
 
 def store_id(node: SimulatedNode) -> str:
-    return node.runtime.state.identity.store_id
+    return inside(node).store_id
 
 
 async def lose_leader(cluster: SimulatedCluster, node: SimulatedNode) -> None:
     for other in cluster.running():
         if other is not node:
             cluster.network.cut(node.name, other.name, both_ways=True)
-    await cluster.until(lambda: not node.runtime.state.leader_id)
+    await cluster.until(lambda: not inside(node).leader_id)
 
 
 async def reject(
@@ -179,13 +180,13 @@ async def test_an_invented_cluster_does_not_stop_the_leader(
         return DiscoveryAnswer(address, Peer(9, address, "store"), membership=rival)
 
     monkeypatch.setattr(Discovery, "_call", answer)
-    term = leader.runtime.state.term
+    term = inside(leader).term
     remote = simulated_remote(cluster.network, HOST, leader.address)
     await remote.discover("attacker:1", "rival", timeout=5)
     await asyncio.sleep(8)
     assert 3 < len(asked) <= 17
     assert leader.leads
-    assert leader.runtime.state.term == term
+    assert inside(leader).term == term
 
 
 def test_a_new_node_does_not_tell_callers_its_store_id(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,7 +231,7 @@ async def test_a_node_votes_for_a_candidate_that_its_membership_lacks(
     new = await cluster.join(leader)
     await leader.raft.propose(b"x")
     await cluster.until(lambda: new.id in membership(new).conf_state.voters)
-    third.runtime.state.runtime_config.elect = False
+    inside(third).state.runtime_config.elect = False
     leader.crash()
     lagging.start()
     assert new.id not in membership(lagging).peers
@@ -309,12 +310,12 @@ def test_a_new_disk_joins_at_a_high_term() -> None:
 
         await raise_terms(2**64 - 1)
         await Client().check(*machines)
-        assert max(node.runtime.state.term for node in machines) < 100
+        assert max(inside(node).term for node in machines) < 100
         for term in range(MAX_TERM_STEP, 2**40 + 1, MAX_TERM_STEP):
             await raise_terms(term)
         c.wipe()
         await start(c)
-        assert c.runtime.state.term > 2**40
+        assert inside(c).term > 2**40
         await Client().check(*machines)
 
     simulate(schedule, machine=Journal, observers=[])

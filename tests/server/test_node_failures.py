@@ -20,7 +20,9 @@ from raftify.errors import (
     StorageCorrupted,
 )
 from raftify.node.loop.conf_applier import ConfChangeApplier
+from raftify.node.shared.loop_queue import ReadyLoopQueue
 from raftify.peers import Membership, Peers
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -109,11 +111,11 @@ def test_an_invalid_committed_entry_is_ignored(entry: Entry) -> None:
 
 
 async def test_forwarded_requests_of_raft_rs_are_ignored(node: LocalNode) -> None:
-    term = node.raft._node.state.term
+    term = inside(node.raft).term
     for kind in (MessageType.PROPOSE, MessageType.READ_INDEX, MessageType.TRANSFER_LEADER):
         entries = [Entry(data=b"x", context=b"\xff")]
         message = Message(kind, to=1, from_=1, term=term, entries=entries)
-        await node.raft._node.context.queue.put_messages([message])
+        await inside(node.raft).part(ReadyLoopQueue).put_messages([message])
     assert await node.raft.propose(b"a") == b"a:1"
     assert node.machine.counts == {"a": 1}
 
@@ -132,7 +134,7 @@ async def test_a_proposal_that_fails_the_core_gets_the_error(
         def fail(entries: list[Entry]) -> tuple[int, int]:
             raise StorageCorrupted("entry 3 cannot be read")
 
-        monkeypatch.setattr(node.raft._node.context.raw, "propose_batch", fail)
+        monkeypatch.setattr(inside(node.raft).raw, "propose_batch", fail)
         with pytest.raises(NodeStopped, match="entry 3 cannot be read"):
             await node.raft.propose(b"a")
         await assert_fails(node, StorageCorrupted)
@@ -148,7 +150,7 @@ async def test_a_read_that_fails_the_core_gets_the_error(
         def fail(context: bytes) -> None:
             raise InvariantViolation("broken by the test")
 
-        monkeypatch.setattr(node.raft._node.context.raw, "read_index", fail)
+        monkeypatch.setattr(inside(node.raft).raw, "read_index", fail)
         with pytest.raises(NodeStopped, match="broken by the test"):
             await node.raft.read_index()
         await assert_fails(node, InvariantViolation)
@@ -160,7 +162,7 @@ async def test_the_number_of_pending_reads_is_limited(tmp_path: Path) -> None:
         node = await cluster.grow_to(2)
         await cluster.stop(cluster.nodes[2])
         waiting = [
-            asyncio.create_task(node.raft._node.api.read_index(timeout=30)) for _ in range(11)
+            asyncio.create_task(inside(node.raft).api.read_index(timeout=30)) for _ in range(11)
         ]
         with pytest.raises(Overloaded, match="10 reads are pending"):
             await waiting[10]
@@ -174,7 +176,7 @@ async def test_a_transport_that_fails_to_stop_does_not_block_the_storage(
 ) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
-        transport = node.raft._node.context.transport
+        transport = inside(node.raft).transport
         stop = transport.stop
 
         async def fail_to_stop(*, grace: float) -> None:
@@ -204,8 +206,8 @@ async def test_a_failure_in_aenter_stops_the_node(
     async def exceed_deadline(*arguments: object, **named: object) -> None:
         raise DeadlineExceeded("too late")
 
-    monkeypatch.setattr(raft._node.state, "wait_forever_until", exceed_deadline)
+    monkeypatch.setattr(inside(raft).state, "wait_forever_until", exceed_deadline)
     with pytest.raises(DeadlineExceeded):
         async with raft:
             raise AssertionError("the context was entered")
-    assert raft._node.state.has_ended()
+    assert inside(raft).state.has_ended()

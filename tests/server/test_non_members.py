@@ -26,6 +26,7 @@ from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.rpc_errors import final_status, typed_error_in
 from raftify.transport.interface import PeerApi, RemoteNode, Transport
 from tests.support.attacks.target import Target
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address
 
@@ -75,7 +76,7 @@ async def test_a_member_may_omit_the_cluster_uid(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
         second = await cluster.join(node)
-        store_id = second.raft._node.state.identity.store_id
+        store_id = inside(second.raft).store_id
         assert await open_stream(node, second.id, store_id, "") is None
         assert isinstance(await open_stream(node, second.id, "wiped", ""), StoreIdMismatch)
 
@@ -87,10 +88,10 @@ async def test_a_join_ticket_contains_the_cluster_uid(tmp_path: Path) -> None:
         first = await cluster.bootstrap()
         address = free_address()
         ticket = await Raft.request_id(address, first.address)
-        assert ticket.cluster_uid == first.raft._node.state.membership.cluster_uid != ""
+        assert ticket.cluster_uid == inside(first.raft).membership.cluster_uid != ""
         joiner = cluster.start(ticket.reserved_id, address)
         joining = asyncio.create_task(joiner.raft.join_cluster([ticket]))
-        state = joiner.raft._node.state
+        state = inside(joiner.raft).state
         await state.wait_until(
             lambda: bool(state.cluster_uid), timeout=20, what="the ticket's cluster_uid"
         )

@@ -9,6 +9,7 @@ import pytest
 from raftify.errors import NodeRemoved
 from raftify.testing.simulation import SimulatedCluster
 from tests.node.rejections import reject
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
 
@@ -23,7 +24,7 @@ async def test_the_removal_of_a_leaving_node_is_not_a_warning(
     """In the README's quick guide, `leave` logged a warning about the removal."""
     caplog.set_level(logging.INFO, LOGGER.name)
     node = cluster.nodes[1]
-    node.runtime.state.stop.pending_leave_calls = 1
+    inside(node).state.stop.pending_leave_calls = 1
     reject(cluster, 2, REMOVED)
     await node.outcome()
     logged = [

@@ -13,7 +13,13 @@ import pytest
 from raftify.api.raft import Raft
 from raftify.core.types import Role
 from raftify.errors import ConfChangeRejected, NodeStopped, NoLeader, OutcomeUnknown
+from raftify.node.leader.calls import LeaderClient
+from raftify.node.leader.transfer import LeaderTransfer
+from raftify.node.loop.proposals import RequestQueue
+from raftify.node.shared.loop_queue import ReadyLoopQueue
+from raftify.server.raft_node import RaftNode
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.simulation import membership, simulated, tally
 
 #: Seconds: much longer than a leader transfer, and much shorter than an election timeout.
@@ -28,18 +34,18 @@ def others(cluster: SimulatedCluster, leader: SimulatedNode) -> list[SimulatedNo
 
 def isolate_successor(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
     """Let the next transfer wait. A crash would not do: the leader sees a closed connection."""
-    cluster.network.isolate(cluster.nodes[leader.runtime.parts.transfer.choose()].name)
+    cluster.network.isolate(cluster.nodes[inside(leader).part(LeaderTransfer).choose()].name)
 
 
 async def next_leader(cluster: SimulatedCluster, nodes: list[SimulatedNode], old: int) -> int:
     """Wait until all `nodes` follow the same leader, which is not `old`. Return its id."""
 
     def agreed() -> bool:
-        leaders = {node.runtime.state.leader_id for node in nodes}
+        leaders = {inside(node).leader_id for node in nodes}
         return len(leaders) == 1 and not leaders & {0, old}
 
     await cluster.until(agreed)
-    return nodes[0].runtime.state.leader_id
+    return inside(nodes[0]).leader_id
 
 
 @simulated()
@@ -102,10 +108,10 @@ async def test_leadership_is_not_transferred_without_a_quorum_of_active_voters(
     inactive.start()
     inactive.crash()
     # After the stop, no other node could be leader without the crashed one.
-    began, term = cluster.now, leader.runtime.state.term
+    began, term = cluster.now, inside(leader).term
     await leader.stop()
     assert cluster.now - began < SOON
-    assert active.runtime.state.term == term
+    assert inside(active).term == term
 
 
 @simulated(5)
@@ -135,9 +141,9 @@ async def test_leadership_is_not_transferred_in_a_cluster_of_two(cluster: Simula
     await cluster.wait_applied()
     leader = await cluster.leader()
     [other] = others(cluster, leader)
-    term = leader.runtime.state.term
+    term = inside(leader).term
     await leader.stop()
-    assert other.runtime.state.term == term
+    assert inside(other).term == term
 
 
 @simulated()
@@ -193,17 +199,17 @@ async def test_stopping_a_follower_does_not_affect_the_leader(cluster: Simulated
     await cluster.wait_applied()
     leader = await cluster.leader()
     node = others(cluster, leader)[0]
-    term = leader.runtime.state.term
+    term = inside(leader).term
     await node.stop()
-    assert (leader.runtime.state.term, leader.raft.is_leader()) == (term, True)
+    assert (inside(leader).term, leader.raft.is_leader()) == (term, True)
     assert len(membership(leader).conf_state.voters) == 3
 
 
 async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asyncio.Task[None]:
     """Call `quit` on a follower, which then runs for 3 s more."""
-    vars(node.runtime.parts.transfer)["transfer_before_shutdown"] = lambda: asyncio.sleep(3)
+    vars(inside(node).part(LeaderTransfer))["transfer_before_shutdown"] = lambda: asyncio.sleep(3)
     stopping = asyncio.create_task(node.stop())
-    await cluster.until(lambda: node.runtime.state.stop.is_quitting)
+    await cluster.until(lambda: inside(node).state.stop.is_quitting)
     return stopping
 
 
@@ -230,7 +236,7 @@ async def test_a_transfer_fails_at_once_if_its_target_has_just_begun_to_stop(
     await cluster.wait_applied()
     leader = await cluster.leader()
     node = others(cluster, leader)[0]
-    term = leader.runtime.state.term
+    term = inside(leader).term
     stopping = await begin_slow_stop(cluster, node)
     began = cluster.now
 
@@ -240,7 +246,7 @@ async def test_a_transfer_fails_at_once_if_its_target_has_just_begun_to_stop(
     await leader.raft.propose(b"x")
     assert cluster.now - began < SOON
     await stopping
-    assert (leader.runtime.state.term, leader.raft.is_leader()) == (term, True)
+    assert (inside(leader).term, leader.raft.is_leader()) == (term, True)
 
 
 @simulated()
@@ -252,7 +258,7 @@ async def test_a_target_that_stops_during_its_election_passes_the_leadership_on(
     node, other = others(cluster, leader)
     began = cluster.now
     transfer = asyncio.create_task(leader.raft.admin.transfer_leader(node.id))
-    await cluster.until(lambda: node.runtime.state.role is Role.CANDIDATE)
+    await cluster.until(lambda: inside(node).state.role is Role.CANDIDATE)
 
     await node.stop()
 
@@ -300,9 +306,9 @@ async def begin_stop_with_a_proposal_in_the_log(
     for node in cluster.running():
         node.disk_latency = 0.2
     appended = asyncio.ensure_future(leader.raft.propose(b"appended"))
-    await cluster.until(lambda: len(leader.runtime.parts.loop.requests.proposals) == 1)
+    await cluster.until(lambda: len(inside(leader).part(RequestQueue).proposals) == 1)
     stopping = asyncio.create_task(leader.stop(handover=False))
-    await cluster.until(lambda: leader.runtime.parts.loop.requests.is_stopping)
+    await cluster.until(lambda: inside(leader).part(RequestQueue).is_stopping)
     return asyncio.gather(appended, stopping)
 
 
@@ -317,7 +323,7 @@ async def test_a_proposal_in_the_queue_of_a_stopping_leader_goes_to_the_next_lea
         stopping = await begin_stop_with_a_proposal_in_the_log(cluster, leader)
         sender = client if caller == "client" else others(cluster, leader)[0].raft
         queued = asyncio.create_task(sender.propose(b"queued", timeout=30))
-        await cluster.until(lambda: bool(leader.runtime.context.queue.proposals))
+        await cluster.until(lambda: bool(inside(leader).part(ReadyLoopQueue).proposals))
 
         assert await queued == b"queued:1"
 
@@ -331,11 +337,13 @@ async def test_a_proposal_that_arrives_after_the_queue_has_closed_goes_to_the_ne
 ) -> None:
     leader = await cluster.leader()
     may_close = asyncio.Event()
-    vars(leader.runtime.leader)["close"] = may_close.wait  # the port is still open meanwhile
+    vars(inside(leader).part(LeaderClient))["close"] = (
+        may_close.wait
+    )  # the port is still open meanwhile
     async with cluster.client(timeout=30) as client:
         await client.propose(b"first")
         stopping = asyncio.create_task(leader.stop())
-        await cluster.until(lambda: leader.runtime.context.queue._closed is not None)
+        await cluster.until(lambda: inside(leader).part(ReadyLoopQueue)._closed is not None)
         try:
             assert await client.propose(b"late") == b"late:1"
         finally:
@@ -355,9 +363,9 @@ async def test_a_stopping_follower_finishes_its_forwarded_writes_and_refuses_new
     async with cluster.client() as client:
         relay = client._endpoints.node(follower.address, relay=True)
         forwarded = relay.propose(b"forwarded", timeout=30)
-        await cluster.until(lambda: len(leader.runtime.parts.loop.requests.proposals) == 1)
+        await cluster.until(lambda: len(inside(leader).part(RequestQueue).proposals) == 1)
         stopping = asyncio.create_task(follower.stop())
-        await cluster.until(follower.runtime._stop.is_set)
+        await cluster.until(inside(follower).part(RaftNode)._stop.is_set)
 
         with pytest.raises(NoLeader):
             await relay.propose(b"late", timeout=30)
@@ -375,7 +383,7 @@ async def test_a_stopping_follower_refuses_a_write_that_waits_for_a_leader(
     follower = others(cluster, await cluster.leader())[0]
     for node in others(cluster, follower):
         node.crash()
-    await cluster.until(lambda: follower.runtime.state.leader_id == 0)
+    await cluster.until(lambda: inside(follower).leader_id == 0)
     async with cluster.client() as client:
         waiting = client._endpoints.node(follower.address, relay=True).propose(b"x", timeout=30)
         await asyncio.sleep(SOON)

@@ -17,7 +17,9 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
+from raftify.server.raft_node import RaftNode
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
@@ -119,10 +121,10 @@ async def test_run_can_be_called_only_once(cluster: SimulatedCluster) -> None:
     with pytest.raises(NodeStopped, match="can only run once"):
         await node.raft.run()
     assert await node.raft.propose(b"x") == b"x:1"
-    runtime = node.runtime
+    raft_node = inside(node).part(RaftNode)
     await node.stop()
     with pytest.raises(NodeStopped, match="can only run once"):
-        await runtime.run()
+        await raft_node.run()
 
 
 class BrokenHandler(logging.Handler):

@@ -13,6 +13,7 @@ from raftify.cluster.discovery import ClusterSettings
 from raftify.errors import DeadlineExceeded, RaftifyError
 from raftify.state_machine import AbstractStateMachine
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.simulation import FEW_HEARTBEATS, simulated
 
 
@@ -108,7 +109,7 @@ class Client:
         entry, process = str(self._count), machine.start_count
         if not await can_write(machine, entry, timeout=timeout) or machine.start_count != process:
             return False
-        uid = machine.runtime.state.cluster_uid
+        uid = inside(machine).state.cluster_uid
         self.acknowledged.setdefault(uid, set()).add(entry)
         assert len(self.acknowledged) == 1, "two clusters acknowledged writes"
         return True
@@ -125,5 +126,5 @@ class Client:
 
 def voters(machine: Machine) -> set[str]:
     """Return the names of the machines that are voters, as `machine` knows them."""
-    membership = machine.runtime.state.membership
+    membership = inside(machine).membership
     return {membership.peers[i].address.split(":")[0] for i in membership.conf_state.voters}

@@ -33,6 +33,7 @@ from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
 from raftify.peers import Peers
 from raftify.storage.lmdb.storage import LmdbStorage
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 
 
@@ -144,7 +145,7 @@ async def serve(raft: Raft[Tally], task: asyncio.Task[None], lines: asyncio.Stre
             case b"query":
                 respond("query", (await raft.query(b"", timeout=30)).decode())
             case b"store_id":
-                respond("store_id", raft._node.state.identity.store_id)
+                respond("store_id", inside(raft).store_id)
             case b"trim":
                 respond("trim", trim())
             case b"snapshot":

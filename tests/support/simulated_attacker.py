@@ -19,6 +19,7 @@ from raftify.transport.protocol.handshake import (
 )
 from raftify.wire.codec import decode_error, encode_error
 from tests.node.rejections import service_of
+from tests.support.inspection import inside
 
 HOST = Host("attacker", None)
 ADDRESS = "attacker:1"
@@ -28,7 +29,7 @@ UNUSED_ID = 900_001
 
 def forged_handshake(node: SimulatedNode, from_id: int, store_id: str = "guess") -> Handshake:
     """Return a handshake for `node` with correct public values, and proofs from `store_id`."""
-    state = node.runtime.state
+    state = inside(node).state
     return Handshake(
         state.identity.cluster_id,
         from_id,
@@ -69,7 +70,7 @@ async def open_stream(
 
 def _is_protected(node: SimulatedNode) -> bool:
     """Return False for a node that still trusts its first contacts, as the threat model says."""
-    state = node.runtime.state
+    state = inside(node).state
     peers = [*state.membership.peers.values(), *state.durable_membership.peers.values()]
     return bool(peers) and all(peer.store_id for peer in peers)
 
@@ -92,7 +93,7 @@ async def attack_by_outsider(context: RunContext, random: Random) -> None:
 
     def attack(service: PeerApi) -> None:
         is_same = (
-            node.running and node.start_count == start_count and service.api is node.runtime.api
+            node.running and node.start_count == start_count and service.api is inside(node).api
         )
         if not (is_same and _is_protected(node)):
             raise RaftifyError("not attacked")

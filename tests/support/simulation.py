@@ -9,15 +9,19 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
+from raftify.concurrency.tasks import BackgroundTasks
 from raftify.config import Config
 from raftify.core import Message
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.shared.loop_queue import ReadyLoopQueue
 from raftify.peers import Membership
 from raftify.state_machine import AbstractStateMachine
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 
 #: For tests that wait long. Heartbeats are two thirds of the work of an idle cluster.
@@ -107,7 +111,7 @@ def tally(node: SimulatedNode) -> Tally:
 
 
 def membership(node: SimulatedNode) -> Membership:
-    return node.runtime.state.membership
+    return inside(node).membership
 
 
 async def follower(cluster: SimulatedCluster) -> SimulatedNode:
@@ -134,7 +138,7 @@ def delete_stop_snapshot(node: SimulatedNode[Any]) -> None:
 
 async def inject_message(node: SimulatedNode[Any], message: Message) -> None:
     """Pass a Raft message to `node`, as if the member in its `from_` had sent it."""
-    await node.call(lambda raft: raft._node.context.queue.put_messages([message]))
+    await node.call(lambda raft: inside(raft).part(ReadyLoopQueue).put_messages([message]))
 
 
 def start_proposal(node: SimulatedNode[Any], data: bytes) -> asyncio.Task[bytes]:
@@ -142,10 +146,12 @@ def start_proposal(node: SimulatedNode[Any], data: bytes) -> asyncio.Task[bytes]
     assert node.process is not None
     assert node.facade is not None
     proposal = node.process.run(asyncio.create_task, node.facade.propose(data))
-    node.runtime.context.background.add(proposal)
+    inside(node).part(BackgroundTasks).add(proposal)
     return proposal
 
 
 def has_paused(node):
     """Return True if `node` is paused, and the batch in which that began has ended."""
-    return node.runtime.state.is_paused and node.runtime.parts.apply.runner.calls.running is None
+    return (
+        inside(node).state.is_paused and inside(node).part(StateMachineRunner).calls.running is None
+    )

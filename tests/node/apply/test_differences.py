@@ -18,9 +18,11 @@ from raftify import (
 )
 from raftify.monitoring.diagnosis import derive_status
 from raftify.monitoring.observations import Observations
+from raftify.node.apply.digest_check import DigestCheck
 from raftify.node.apply.log_entries import state_command
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.records import CompareStates
+from tests.support.inspection import inside
 from tests.support.simulation import FEW_HEARTBEATS, simulated, start_with
 
 Cluster = SimulatedCluster[Any]
@@ -86,11 +88,11 @@ often = simulated(
 
 
 def reporters(cluster: Cluster) -> list[Node]:
-    return [node for node in cluster.running() if node.runtime.state.is_diverged]
+    return [node for node in cluster.running() if inside(node).state.is_diverged]
 
 
 def comparisons(node: Node) -> int:
-    storage = node.runtime.storage
+    storage = inside(node).storage
     entries = storage.entries(storage.first_index(), storage.last_index() + 1)
     return sum(isinstance(state_command(entry), CompareStates) for entry in entries)
 
@@ -155,8 +157,8 @@ async def test_undos_replays_and_an_added_field_cause_no_alarm(cluster: Cluster)
         start_with(node, NextStore)
         await node.raft.ready()
     await asyncio.sleep(2)
-    nodes = [node.runtime for node in cluster.running()]
-    found = [(each.state.difference, each.parts.apply.digests.own_difference) for each in nodes]
+    nodes = [inside(node) for node in cluster.running()]
+    found = [(each.state.difference, each.part(DigestCheck).own_difference) for each in nodes]
     assert found == [(None, None)] * 3
 
 
@@ -178,7 +180,7 @@ async def test_a_member_that_cannot_read_a_sample_is_not_judged(cluster: Cluster
     await leader.raft.propose(Put(0, 1))
     await asyncio.sleep(2)
     assert await node.raft.read(lambda store: store.values[0]) == 1
-    assert node.runtime.state.difference is None
+    assert inside(node).state.difference is None
 
 
 @simulated(1, machine=Excessive, state_check_interval=0.5)
@@ -226,9 +228,9 @@ async def test_if_only_the_leader_differs_an_operator_chooses(cluster: Cluster, 
             await node.raft.read(len)
     observed = Observations([leader.address])
     for node in nodes:
-        observed.record(node.address, node.runtime.report(), 0)
+        observed.record(node.address, inside(node).report(), 0)
     (line,) = (each for each in derive_status(observed, 0).problems if each.name == "agreement")
-    assert f"Only {leader.runtime.state.label} differs" in line.text
+    assert f"Only {inside(leader).state.label} differs" in line.text
 
     await cluster.client().admin.keep_state(nodes[kept].id)
     await nodes[kept].stop()

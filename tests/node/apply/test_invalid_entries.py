@@ -13,6 +13,7 @@ from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.transport.connection.rpc_errors import typed_error_in
 from raftify.wire import raft_service_pb2 as pb
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import follower, simulated, tally
@@ -121,7 +122,7 @@ async def test_another_exception_names_the_entry_and_the_line_but_no_data(
     with pytest.raises(ApplyFailed, match=f"entry {index} .* test_invalid_entries.py") as raised:
         await leader.raft.propose(b"secret")
     assert "secret" not in str(raised.value)
-    assert "secret" not in str(leader.runtime.report().problems)
+    assert "secret" not in str(inside(leader).report().problems)
 
 
 @pytest.mark.real

@@ -18,6 +18,8 @@ import pytest
 
 from raftify import AbstractStateMachine, ApplyFailed, MemStorage, Raft
 from raftify.errors import StateMachineError, StorageFull, UnsupportedSnapshot
+from raftify.node.apply.runner import StateMachineRunner
+from tests.support.inspection import inside
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
@@ -100,6 +102,6 @@ async def test_a_refused_snapshot() -> None:
     async with node(machine := Failing()) as raft:
         await raft.propose(b"first")
         machine.failing, machine.error = "restore", UnsupportedSnapshot
-        assert not await raft._node.parts.apply.runner.restore(9, BytesIO())
+        assert not await inside(raft).part(StateMachineRunner).restore(9, BytesIO())
         await asyncio.sleep(0)  # the callback that has woken this task still has the traceback
         assert not machine.alive

@@ -14,9 +14,11 @@ import pytest
 
 from raftify import ConfigError, MemStorage, Raft, RaftifyError
 from raftify.errors import UnsupportedCommand
+from raftify.node.apply.releases import Releases
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.problem import ProblemKind
 from tests.node.snapshots.test_backups import download
+from tests.support.inspection import inside
 from tests.support.releases.ledger import AsyncLedger, Book, Book2, Ledger, contradictions
 from tests.support.releases.site import STYLES, Site, at_site
 
@@ -89,9 +91,7 @@ async def test_a_power_failure_around_the_switch(site: Site, style: str, seed: i
     await site.roll("declared", nodes[:2])
     await site.stop(nodes[2])
     site.start(nodes[2], "declared")
-    await site.cluster.until(
-        lambda: any(node.runtime.parts.apply.releases._index for node in nodes)
-    )
+    await site.cluster.until(lambda: any(inside(node).part(Releases)._index for node in nodes))
     await asyncio.sleep(site.random.uniform(0, 0.012))
     victims = site.random.sample(nodes, site.random.randint(1, 3))
     for node in victims:
@@ -205,9 +205,9 @@ async def test_an_upgraded_leader_does_not_hand_over_to_an_unwanted_one(site: Si
     await site.roll("old", [old])
     await site.roll("declared", upgraded)
     await asyncio.sleep(10)
-    term = old.runtime.state.term
+    term = inside(old).term
     await asyncio.sleep(20)
-    assert old.runtime.state.term == term
+    assert inside(old).term == term
 
 
 @typed_styles
@@ -218,7 +218,7 @@ async def test_a_skipped_release_pauses_one_member_and_copies_nothing(
     leader, node, _ = await site.begin()
     assert not await site.restart(node, "cleanup")
     assert await site.write(Book)
-    assert leader.runtime.storage.latest_snapshot().metadata.index == 1
+    assert inside(leader).storage.latest_snapshot().metadata.index == 1
     await site.roll("old", [node])
     await site.assert_exact()
 
@@ -245,7 +245,7 @@ async def test_an_old_machine_joins(site: Site) -> None:
     site.cluster.make_machine = lambda: site.machine("old", 4)
     node = site.cluster.new_machine()
     joining = asyncio.create_task(site.cluster.rejoin(node))
-    await site.cluster.until(lambda: node.running and bool(node.runtime.state.pause))
+    await site.cluster.until(lambda: node.running and bool(inside(node).pause))
     joining.cancel()
     assert await site.write(Book2)
     await site.roll("declared", [node])
@@ -332,7 +332,7 @@ async def test_a_cluster_from_a_snapshot_begins_with_the_version_of_the_snapshot
     await site.end_writes()
     assert await site.write(Book, 50)
     await lost.raft.admin.make_snapshot()
-    storage, path = lost.runtime.storage, tmp_path / "kept.snapshot"
+    storage, path = inside(lost).storage, tmp_path / "kept.snapshot"
     with storage.open_snapshot(storage.latest_snapshot()) as file:
         path.write_bytes(file.read())
     lost.crash()
@@ -341,7 +341,7 @@ async def test_a_cluster_from_a_snapshot_begins_with_the_version_of_the_snapshot
     cluster = SimulatedCluster(site.cluster.loop, 1, lambda: Ledger("declared"), config=config)
     node = cluster.nodes[1] = cluster.new_machine(1)
     node.start()
-    await cluster.until(lambda: node.runtime.state.cluster_release.version == 2)
+    await cluster.until(lambda: inside(node).state.cluster_release.version == 2)
     site.results["new"] = await node.raft.propose(Book2("new", 5))
     assert contradictions(site.results, node.machine) == []
     assert (node.machine.cluster_version, node.machine.calls["migrate"]) == (2, migrations)

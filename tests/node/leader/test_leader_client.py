@@ -16,8 +16,10 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
 )
+from raftify.node.leader.calls import LeaderClient
 from raftify.testing.simulation import SimulatedCluster
 from raftify.transport.interface import NodeApi
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
 
@@ -37,7 +39,7 @@ async def count_calls(cluster: SimulatedCluster[Tally], error: RaftifyError) -> 
             raise error
         return calls
 
-    return await node.runtime.leader.call(send, timeout=10, what="a request")
+    return await inside(node).part(LeaderClient).call(send, timeout=10, what="a request")
 
 
 @simulated(1)

@@ -11,6 +11,7 @@ from raftify import RaftConfig
 from raftify.node.loop import catch_up
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.network import LinkConditions
+from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated, tally
 
 SETTINGS = RaftConfig(max_size_per_msg=1000)
@@ -38,7 +39,7 @@ async def leader_and_late(cluster: SimulatedCluster) -> tuple[SimulatedNode, Sim
 @simulated(raft_config=SETTINGS)
 async def test_old_entries_are_not_read_at_once(cluster: SimulatedCluster) -> None:
     leader, _ = await leader_and_late(cluster)
-    transport = leader.runtime.context.transport
+    transport = inside(leader).transport
     with patch.object(transport, "send", wraps=transport.send) as send:
         await cluster.wait_applied(timeout=5)
     # The first append is repeated for each heartbeat response until it is acknowledged.
@@ -99,7 +100,7 @@ async def test_a_snapshot_keeps_the_entries_after_one_that_is_being_sent(
     leader, late = await leader_and_late(cluster)
     cluster.network.set_link(leader.name, late.name, LinkConditions(delay=0.2))
     first = await leader.raft.admin.make_snapshot()
-    progress = leader.runtime.context.raw.raft.tracker.progress[late.id]
+    progress = inside(leader).raw.raft.tracker.progress[late.id]
     await cluster.until(lambda: progress.pending_snapshot == first)
     await leader.raft.propose_many([ENTRY] * 50)
     assert await leader.raft.admin.make_snapshot() == first + 50

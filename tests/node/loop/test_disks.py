@@ -17,6 +17,7 @@ from raftify.errors import (
 )
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.report import RunningState
+from tests.support.inspection import inside
 from tests.support.simulation import simulated, tally
 
 
@@ -131,7 +132,7 @@ async def test_an_io_error_during_a_call_stops_the_node_with_this_error(
     node.storage.open().close()  # the entries of the tail file would be cached
     # After the restart, only the last entries are cached in memory, and not the last committed one.
     node.start()
-    await cluster.until(lambda: node.runtime.state.running is RunningState.RUNNING)
+    await cluster.until(lambda: inside(node).state.running is RunningState.RUNNING)
     node.storage.fail_reads = True
     with pytest.raises(StorageError, match="cannot read"):
         await node.raft.admin.campaign()
@@ -150,7 +151,7 @@ async def test_a_stop_does_not_write_on_the_event_loop(
     """`close` runs there, so the storage thread must move the entries of the tail file before."""
     leader = await cluster.leader()
     await write(leader, "k")
-    storage, tables, writes = leader.runtime.storage, leader.storage._tables, []
+    storage, tables, writes = inside(leader).storage, leader.storage._tables, []
     close = storage.close
 
     def counting_close() -> None:

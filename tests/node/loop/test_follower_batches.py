@@ -4,8 +4,12 @@ import asyncio
 from contextlib import contextmanager
 
 from raftify import AbstractStateMachine
+from raftify.node.apply.applier import Applier
 from raftify.node.loop import commit_broadcaster
+from raftify.node.loop.commit_broadcaster import CommitBroadcaster
+from raftify.node.loop.ready_loop import ReadyLoop
 from raftify.testing.simulation import LinkConditions
+from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated
 
 WRITES = 200
@@ -70,13 +74,13 @@ async def test_a_write_on_a_follower_does_not_wait_for_the_interval(cluster):
 @simulated(0)
 async def test_a_follower_responds_before_it_applies(cluster):
     leader, other = await start(cluster)
-    applier = other.runtime.parts.apply.applier
+    applier = inside(other).part(Applier)
     allow = applier.apply_up_to
     was_writing = []
 
     def apply_up_to(index):
         if index > applier._target:
-            was_writing.append(bool(other.runtime.parts.loop.ready_loop._in_flight))
+            was_writing.append(bool(inside(other).part(ReadyLoop)._in_flight))
         allow(index)
 
     vars(applier)["apply_up_to"] = apply_up_to
@@ -89,7 +93,7 @@ async def test_a_follower_responds_before_it_applies(cluster):
 async def test_slow_steady_writes_need_no_further_heartbeats(cluster):
     leader, other = await start(cluster)
     cluster.network.set_conditions(LinkConditions(delay=0.006, jitter=0))
-    broadcaster = leader.runtime.parts.loop.broadcaster
+    broadcaster = inside(leader).part(CommitBroadcaster)
     send, sent = broadcaster._send, []
     await leader.raft.propose(b"x")
     vars(broadcaster)["_send"] = lambda function: (sent.append(function), send(function))
@@ -104,9 +108,9 @@ async def test_slow_steady_writes_need_no_further_heartbeats(cluster):
 async def test_a_stalled_write_does_not_hold_back_the_approval_of_an_earlier_one(cluster):
     leader, other = await start(cluster)
     await write(leader)
-    leader.runtime.parts.loop.broadcaster._interval_end = float("inf")
+    inside(leader).part(CommitBroadcaster)._interval_end = float("inf")
     leader.raft.admin.runtime_config.heartbeat = False
-    with leader.runtime.parts.apply.applier.holding():
+    with inside(leader).part(Applier).holding():
         stalled = asyncio.create_task(leader.raft.propose(b"x"))
         await asyncio.sleep(commit_broadcaster._INTERVAL + 0.005)
         assert other.raft.state_machine().applied == WRITES

@@ -9,6 +9,7 @@ import pytest
 from raftify import AbstractLogEntry, DataclassStateMachine, Raft
 from raftify.errors import Overloaded, RaftifyError, UnsupportedCommand
 from raftify.health.report import last_entries
+from tests.support.inspection import inside
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real
@@ -98,7 +99,7 @@ async def test_a_stuck_query_keeps_no_large_proposal_out_of_the_log(raft):
     assert await asyncio.to_thread(gate.reached.wait, 20)
     write = asyncio.create_task(raft.propose(foreign("large", LARGE + 1)))
     await raft.wait(10).until(
-        lambda _: any(e.size > LARGE for e in last_entries(raft._node.storage))
+        lambda _: any(e.size > LARGE for e in last_entries(inside(raft).storage))
     )
     gate.open.set()
     await asyncio.gather(query, write)

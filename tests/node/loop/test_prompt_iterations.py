@@ -13,7 +13,9 @@ from raftify import Config, RaftifyError
 from raftify.core.types import Message, MessageType
 from raftify.errors import InvariantViolation
 from raftify.monitoring.poller import ClusterPoller
+from raftify.node.snapshots.copies import StateCopies
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.simulation import follower, simulated
 from tests.transport.custom.cluster import SECRET, cluster_of
@@ -21,7 +23,7 @@ from tests.transport.custom.cluster import SECRET, cluster_of
 
 def record_sends(node: SimulatedNode) -> list[list[Message]]:
     """Return a list that gets the append responses of each call of the transport."""
-    transport, calls = node.runtime.context.transport, []
+    transport, calls = inside(node).transport, []
     send = transport.send
 
     def record(messages: Any) -> None:
@@ -47,8 +49,8 @@ async def test_an_error_of_the_core_stops_only_its_node(
     leader, broken = await cluster.leader(), await follower(cluster)
     with pytest.MonkeyPatch.context() as patch:
         raw, original = (
-            broken.runtime.context.raw,
-            getattr(type(broken.runtime.context.raw), method),
+            inside(broken).raw,
+            getattr(type(inside(broken).raw), method),
         )
         patch.setattr(
             type(raw), method, lambda self, *a: (fail if self is raw else original)(self, *a)
@@ -70,7 +72,7 @@ async def test_waiting_heartbeats_precede_the_tick_after_a_frozen_process(
     frozen.resume()
     for _ in range(300):
         await asyncio.sleep(0.001)
-        roles.add(frozen.runtime.state.leader_id)
+        roles.add(inside(frozen).leader_id)
     assert roles == {leader.id}
 
 
@@ -96,7 +98,7 @@ async def test_a_transfer_succeeds_after_the_last_acknowledgement_was_lost(
 ) -> None:
     leader, target = await cluster.leader(), await follower(cluster)
     await cluster.converge()
-    transport = target.runtime.context.transport
+    transport = inside(target).transport
     vars(transport)["send"] = lambda _: None
     await leader.raft.propose(b"a")
     await asyncio.sleep(0.005)
@@ -131,7 +133,7 @@ async def test_an_eager_task_can_fail_before_its_owner_has_stored_it() -> None:
     """A `MemoryNetwork` refuses a call without a wait."""
     asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
     async with cluster_of(2) as cluster:
-        copies = cluster.nodes[2]._node.parts.snapshots.copies
+        copies = inside(cluster.nodes[2]).part(StateCopies)
         cluster.memory.cut("n2:1", "n1:1")
         with pytest.raises(RaftifyError):
             await copies.copy_state(1, timeout=5)

@@ -18,7 +18,9 @@ import pytest
 from raftify.client import create_client
 from raftify.core.types import Message
 from raftify.errors import OutcomeUnknown, QuotaExceeded, StorageError, StorageFull
+from raftify.node.loop.quota import StorageQuota
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
 from tests.support.simulation import FEW_HEARTBEATS, simulated, tally
@@ -232,7 +234,7 @@ async def test_a_snapshot_cannot_be_finished_after_a_refused_write(
     cluster: SimulatedCluster,
 ) -> None:
     [node] = await start(cluster, SMALL)
-    sink = node.runtime.parts.quota.create_snapshot_sink()
+    sink = inside(node).part(StorageQuota).create_snapshot_sink()
     with pytest.raises(StorageFull):
         sink.write(b"x" * SMALL)
     with pytest.raises(StorageError):
@@ -309,7 +311,7 @@ async def test_a_leader_that_alone_lacks_space_hands_over(cluster: SimulatedClus
 async def test_a_compaction_that_finds_no_space_is_repeated(cluster: SimulatedCluster) -> None:
     (node,) = await start(cluster, SMALL)
     outcomes = chain([StorageFull("no space for the new file")], repeat(None))
-    with patch.object(node.runtime.storage, "reclaim_space", side_effect=outcomes) as reclaim:
+    with patch.object(inside(node).storage, "reclaim_space", side_effect=outcomes) as reclaim:
         await burst(node)
         await cluster.until(lambda: reclaim.call_count > 1 or not node.running)
     assert node.running

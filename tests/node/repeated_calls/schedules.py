@@ -8,7 +8,9 @@ from collections.abc import Awaitable
 from typing import Any
 
 from raftify import AbstractStateMachine, Raft, RaftServiceClient, SqliteStateMachine
+from raftify.node.apply.runner import StateMachineRunner
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 
 Target = Raft[Any] | RaftServiceClient
 #: The name of the client's machine.
@@ -102,7 +104,7 @@ async def commit_without_response(
     leader.stall(disk=False)
     proposals = [target.propose(data, timeout=200, **options) for data in entries]
     calls = [asyncio.create_task(outcome(proposal)) for proposal in proposals]
-    await cluster.until(lambda: leader.runtime.state.committed >= last_index)
+    await cluster.until(lambda: inside(leader).committed >= last_index)
     return calls
 
 
@@ -132,7 +134,7 @@ async def snapshot_and_restart(cluster: Cluster) -> None:
 def slow_down_undos(cluster: Cluster) -> None:
     """Let each `restore` take 4 s, and let the nodes expect that."""
     for node in cluster.running():
-        node.machine.restore_seconds = node.runtime.parts.apply.runner.durations.restore = 4
+        node.machine.restore_seconds = inside(node).part(StateMachineRunner).durations.restore = 4
 
 
 async def paused_successor(cluster: Cluster, leader: Node) -> tuple[Node, int]:
@@ -140,8 +142,8 @@ async def paused_successor(cluster: Cluster, leader: Node) -> tuple[Node, int]:
     cluster.network.isolate(leader.name)
     leader.unstall()
     others = [node for node in cluster.running() if node is not leader]
-    await cluster.until(lambda: any(node.leads and node.runtime.state.pause for node in others))
+    await cluster.until(lambda: any(node.leads and inside(node).pause for node in others))
     (successor,) = (node for node in others if node.leads)
-    found = re.search(r"apply entry (\d+)", successor.runtime.state.pause)
+    found = re.search(r"apply entry (\d+)", inside(successor).pause)
     assert found
     return successor, int(found[1])

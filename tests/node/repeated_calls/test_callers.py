@@ -24,12 +24,13 @@ from tests.node.repeated_calls.schedules import (
     seen,
 )
 from tests.support.backups import read_all
+from tests.support.inspection import inside
 from tests.support.old_sessions import PREFIX
 from tests.support.simulation import simulated
 
 
 def entries_after(node: Node, index: int) -> list[Entry]:
-    return node.runtime.storage.entries(index + 1, node.runtime.state.applied + 1, None)
+    return inside(node).storage.entries(index + 1, inside(node).applied + 1, None)
 
 
 @simulated(machine=Log)
@@ -37,7 +38,7 @@ async def test_short_lived_clients_add_only_their_own_entries(cluster: Cluster) 
     """They all have the same name, and so the same seed."""
     leader = await cluster.leader()
     await leader.raft.propose(b"1")
-    before = leader.runtime.state.applied
+    before = inside(leader).applied
     for data in numbered(2, 10):
         async with cluster.client(name=CALLER) as client:
             assert await client.propose(data) == data
@@ -67,7 +68,7 @@ async def test_a_node_with_a_seeded_random_source_gets_a_new_id_at_each_start(
 async def test_only_the_first_entry_of_propose_many_has_the_tag(cluster: Cluster) -> None:
     leader = await cluster.leader()
     await leader.raft.propose(b"1")
-    before = leader.runtime.state.applied
+    before = inside(leader).applied
     await leader.raft.propose_many(numbered(2, 5))
     first, *others = entries_after(leader, before)
     assert first.context[0] == 0
@@ -80,7 +81,7 @@ async def test_each_byte_string_up_to_the_limit_is_a_valid_entry(cluster: Cluste
     values = [b"", bytes(4096), PREFIX + b"one call" + bytes(60), PREFIX + bytes(60)]
     leader, follower, _ = await roles(cluster)
     await leader.raft.propose(b"first")
-    before = leader.runtime.state.applied
+    before = inside(leader).applied
     for target in cluster.client(), leader.raft, follower.raft:
         await target.propose_many(values)
         for value in values:
@@ -91,7 +92,7 @@ async def test_each_byte_string_up_to_the_limit_is_a_valid_entry(cluster: Cluste
 
 async def take_backup(node: Node, folder: Path) -> Path:
     backup = folder / "backup"
-    backup.write_bytes(await node.call(lambda _: read_all(node.runtime.api)))
+    backup.write_bytes(await node.call(lambda _: read_all(inside(node).api)))
     return backup
 
 

@@ -18,6 +18,7 @@ from tests.node.repeated_calls.schedules import (
     seen,
     slow_down_undos,
 )
+from tests.support.inspection import inside
 from tests.support.simulation import reset_connections, simulated
 
 
@@ -34,9 +35,9 @@ async def test_a_call_behind_a_bad_one_does_not_wait_for_the_undo(
     slow_down_undos(cluster)
     leader = await cluster.leader()
     (bad,) = await commit_without_response(cluster, bad_client, b"bad")
-    committed = leader.runtime.state.committed
+    committed = inside(leader).committed
     good = asyncio.create_task(client.propose(b"c"))
-    await cluster.until(lambda: leader.runtime.state.committed > committed)
+    await cluster.until(lambda: inside(leader).committed > committed)
     start = cluster.now
     leader.unstall()
     assert await good == b"3"
@@ -102,9 +103,7 @@ async def test_a_leader_that_has_installed_a_snapshot_repeats_no_call(cluster: C
     for node in leader, other:
         await cluster.until(lambda: b"b" in node.machine.seen)  # noqa: B023
         await node.raft.admin.make_snapshot()
-    await cluster.until(
-        lambda: other.runtime.storage.first_index() > late.runtime.state.applied + 2
-    )
+    await cluster.until(lambda: inside(other).storage.first_index() > inside(late).applied + 2)
     cluster.heal()
     cluster.network.isolate(CALLER)
     await cluster.converge()
@@ -128,7 +127,7 @@ async def test_a_follower_that_differs_does_not_return_its_own_result(
     follower.raft.admin.runtime_config.elect = False
     follower.machine.seen.append(b"only here")
     await leader.raft.propose(b"a")
-    await cluster.until(lambda: follower.runtime.state.is_diverged, timeout=200)
+    await cluster.until(lambda: inside(follower).state.is_diverged, timeout=200)
     (call,) = await commit_without_response(cluster, follower.raft, b"pad 2000")
     leader.crash()
     assert isinstance(await call, ResultLost)

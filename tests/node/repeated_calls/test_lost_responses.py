@@ -21,6 +21,7 @@ from tests.node.repeated_calls.schedules import (
     seen,
     snapshot_and_restart,
 )
+from tests.support.inspection import inside
 from tests.support.simulation import FEW_HEARTBEATS, simulated
 
 
@@ -142,7 +143,7 @@ async def test_a_call_at_a_frozen_former_leader_blocks_no_later_one(
     await target.propose(b"a")
     leader.freeze()
     stuck = asyncio.create_task(target.propose(b"b", timeout=200))
-    await cluster.until(lambda: follower.runtime.state.leader_id not in (0, leader.id))
+    await cluster.until(lambda: inside(follower).leader_id not in (0, leader.id))
     assert await target.propose(b"c", timeout=10) == b"3"
     assert await stuck == b"2"
     leader.resume()

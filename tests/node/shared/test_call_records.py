@@ -33,6 +33,7 @@ from raftify.state_machine import BinaryWriter
 from raftify.testing import MemoryNetwork
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import Problem, ProblemKind
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.releases.journal import Journal
 from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
@@ -106,15 +107,13 @@ async def warning_for(cluster: SimulatedCluster, node: SimulatedNode, name: str)
     """Wait for the warning about the method `name`, and return it."""
 
     def found() -> list[Problem]:
-        return [each for each in node.runtime.parts.health.monitor.problems if each.name == name]
+        return [each for each in inside(node).problems if each.name == name]
 
     await cluster.until(lambda: bool(found()), timeout=10)
     (problem,) = found()
     assert (problem.kind, problem.is_warning) == (ProblemKind.METHOD, True)
     # That kind would make `status` and `can-stop` treat the node as blocked.
-    assert ProblemKind.STATE_MACHINE not in [
-        each.kind for each in node.runtime.parts.health.monitor.problems
-    ]
+    assert ProblemKind.STATE_MACHINE not in [each.kind for each in inside(node).problems]
     assert name in problem.text
     assert name in [each.name for each in node.raft.admin.inspect().problems]
     return problem

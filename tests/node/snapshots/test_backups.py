@@ -11,11 +11,12 @@ from raftify.errors import Overloaded, Rejected
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.records import BackupChunk
 from tests.support.backups import read_all
+from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated, tally
 
 
 async def download(node: SimulatedNode[Any], *, stale: bool = False) -> bytes:
-    return await node.call(lambda _: read_all(node.runtime.api, stale=stale))
+    return await node.call(lambda _: read_all(inside(node).api, stale=stale))
 
 
 @simulated()
@@ -32,7 +33,7 @@ async def test_a_lagging_follower_waits_for_all_writes(cluster: SimulatedCluster
 @simulated(tick_interval=1)
 async def test_abandoned_backups_are_limited_and_end(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
-    api = leader.runtime.api
+    api = inside(leader).api
     started = asyncio.Semaphore(0)
 
     async def never_return(_chunk: BackupChunk) -> None:
@@ -50,7 +51,7 @@ async def test_abandoned_backups_are_limited_and_end(cluster: SimulatedCluster) 
     async with asyncio.timeout(61):
         errors = await asyncio.gather(*stalled, return_exceptions=True)
     assert {type(error) for error in errors} == {Rejected}
-    assert not leader.runtime.report().last_backup_time
+    assert not inside(leader).report().last_backup_time
     await download(leader)
 
 
@@ -58,9 +59,7 @@ async def test_abandoned_backups_are_limited_and_end(cluster: SimulatedCluster) 
 async def test_a_backup_over_the_simulated_network(cluster: SimulatedCluster) -> None:
     leader, node = await cluster.leader(), await follower(cluster)
     await leader.raft.propose(b"acknowledged")
-    data = await node.call(
-        lambda _: read_all(node.runtime.context.transport.connect(leader.address))
-    )
+    data = await node.call(lambda _: read_all(inside(node).transport.connect(leader.address)))
     assert b"acknowledged" in data
 
 

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from raftify.config import Config
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 
 
@@ -34,8 +36,9 @@ async def test_a_leader_replaces_a_corrupted_snapshot(
         leader = await cluster.leader()
         for i in range(20):
             await leader.raft.propose(b"line %d" % i)
-        node = leader.raft._node
-        await asyncio.sleep(node.config.election_timeout)  # it keeps entries for an active member
+        node = inside(leader.raft)
+        # The leader keeps entries for an active member.
+        await asyncio.sleep(node.part(Config).election_timeout)
         index = await leader.raft.admin.make_snapshot()
         assert node.storage.first_index() > index
         [file] = (leader.log_dir / "snapshots").glob("*.snapshot")

@@ -11,6 +11,7 @@ from raftify.core.types import Snapshot
 from raftify.errors import SnapshotTemporarilyUnavailable
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.records import SnapshotDescriptor
+from tests.support.inspection import inside
 from tests.support.machines import PlainTally
 from tests.support.simulation import simulated
 
@@ -21,7 +22,7 @@ async def test_a_snapshot_is_not_stored_before_its_membership(
 ) -> None:
     """After a crash between the two, the node would keep the old voters: a second quorum."""
     leader, follower = cluster.nodes[1], cluster.nodes[2]
-    storage, state = follower.runtime.storage, follower.runtime.state
+    storage, state = inside(follower).storage, inside(follower).state
     save, stored = storage.save_snapshot, []
 
     def save_snapshot(snapshot: Snapshot) -> None:
@@ -44,7 +45,7 @@ async def test_a_snapshot_is_not_stored_before_its_membership(
 async def test_a_snapshot_has_no_membership_from_after_its_index(cluster: SimulatedCluster) -> None:
     """A node that restores such a snapshot would apply the change a second time."""
     leader, follower = cluster.nodes[1], cluster.nodes[2]
-    state = follower.runtime.state
+    state = inside(follower).state
     await leader.raft.propose(b"the next snapshot has something to save")
     await cluster.wait_applied()
     follower.stall(disk=False)
@@ -57,5 +58,5 @@ async def test_a_snapshot_has_no_membership_from_after_its_index(cluster: Simula
     follower.unstall()
     with suppress(SnapshotTemporarilyUnavailable):
         await taking
-    snapshot = follower.runtime.storage.latest_snapshot()
+    snapshot = inside(follower).storage.latest_snapshot()
     assert SnapshotDescriptor.decode(snapshot.data).membership.index <= snapshot.metadata.index

@@ -10,8 +10,10 @@ import pytest
 from raftify import LmdbStorage, MemStorage
 from raftify.core.types import Message, MessageType
 from raftify.errors import SnapshotOutOfDate
+from raftify.node.shared.loop_queue import ReadyLoopQueue
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.records import SnapshotDescriptor
+from tests.support.inspection import inside
 from tests.support.simulation import simulated
 
 
@@ -24,8 +26,8 @@ async def test_a_rejected_snapshot_is_deleted(cluster: SimulatedCluster, is_old_
     await leader.raft.admin.make_snapshot()
     await cluster.wait_applied()
     before = {*follower.storage._folder.names}
-    snapshot = leader.runtime.storage.latest_snapshot()
-    sink = follower.runtime.storage.create_snapshot_sink("late")
+    snapshot = inside(leader).storage.latest_snapshot()
+    sink = inside(follower).storage.create_snapshot_sink("late")
     sink.write(b"data")
     file_id, size, crc32 = sink.finish()
     old = SnapshotDescriptor.decode(snapshot.data)
@@ -39,7 +41,7 @@ async def test_a_rejected_snapshot_is_deleted(cluster: SimulatedCluster, is_old_
     )
     assert message.term
     assert {*follower.storage._folder.names} != before
-    await follower.runtime.context.queue.put_messages([message])
+    await inside(follower).part(ReadyLoopQueue).put_messages([message])
     await cluster.until(lambda: {*follower.storage._folder.names} == before, 1)
 
 

@@ -7,13 +7,15 @@ import asyncio
 import pytest
 
 from raftify.errors import Rejected
+from raftify.node.shared.loop_queue import ReadyLoopExecutor
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.simulation import simulated, tally
 
 
 async def request_snapshot(node: SimulatedNode) -> None:
-    parts = node.runtime.context
-    await node.call(lambda _: parts.loop_executor.call(lambda raw: raw.request_snapshot(), 10))
+    executor = inside(node).part(ReadyLoopExecutor)
+    await node.call(lambda _: executor.call(lambda raw: raw.request_snapshot(), 10))
 
 
 async def follower_with_other_state(cluster: SimulatedCluster) -> SimulatedNode:
@@ -32,10 +34,10 @@ async def test_a_requested_snapshot_replaces_the_state_at_the_same_index(
     cluster: SimulatedCluster,
 ) -> None:
     leader, follower = await cluster.leader(), await follower_with_other_state(cluster)
-    applied = follower.runtime.state.applied
+    applied = inside(follower).applied
     await request_snapshot(follower)
     await cluster.until(lambda: tally(follower).restored == 1, 10)
-    assert follower.runtime.state.applied == applied
+    assert inside(follower).applied == applied
     assert tally(follower).order == tally(leader).order
     await leader.raft.propose(b"next")
     await cluster.wait_applied()
@@ -54,7 +56,7 @@ async def test_an_own_snapshot_does_not_replace_a_requested_one(cluster: Simulat
     """The follower takes a snapshot of its state while it receives that of the leader."""
     leader, follower = await cluster.leader(), await follower_with_other_state(cluster)
     await leader.raft.admin.make_snapshot()
-    storage = follower.runtime.storage
+    storage = inside(follower).storage
     follower.apply_latency = 2.0
     own = asyncio.create_task(follower.raft.admin.make_snapshot(timeout=20))
     await request_snapshot(follower)

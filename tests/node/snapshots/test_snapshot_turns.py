@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from raftify.node.snapshots.turns import SnapshotTurns
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.simulation import simulated
 
 
@@ -13,7 +15,7 @@ async def test_a_member_loses_its_turn_when_it_needs_the_leaders_snapshot(
     """Otherwise it would wait for a snapshot that waits for its turn."""
     leader = await cluster.leader()
     holder, other = (node.id for node in cluster.running() if node is not leader)
-    turns, process = leader.runtime.parts.snapshots.turns, leader.process
+    turns, process = inside(leader).part(SnapshotTurns), leader.process
     assert process is not None
 
     def is_granted(node_id: int) -> bool:

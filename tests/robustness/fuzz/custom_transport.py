@@ -13,6 +13,7 @@ from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import pack_batch
 from tests.robustness.fuzz.cluster import HashChain, run_scenario
 from tests.robustness.fuzz.inputs import chance, change_message, damaged, message, steps
+from tests.support.inspection import inside
 
 #: The request of each method. The core's target covers the contents of messages.
 _REQUESTS = {
@@ -30,7 +31,7 @@ def handle(random: Random) -> None:
         cluster.has_custom_transport = True
         leader, follower = await cluster.start(2, first_leader=1)
         signer = Signer(with_secret(cluster.config))
-        as_member = peer_metadata(follower.runtime.context.transport._service.handshake(1))  # type: ignore[attr-defined]
+        as_member = peer_metadata(inside(follower).transport._service.handshake(1))  # type: ignore[attr-defined]
         step = pb.NetworkRequest()
         for _ in steps(random, 12):
             if not leader.running:

@@ -12,6 +12,7 @@ from raftify.peers import Membership, Peers
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import RunContext
 from raftify.testing.simulation.node import SimulatedNode
+from tests.support.inspection import inside
 
 #: Timeout of one call of `initialize`, and of the whole bootstrap.
 _TIMEOUT, _BOOTSTRAP_TIMEOUT = 5.0, 120.0
@@ -110,7 +111,7 @@ async def _initialize(context: RunContext, random: Random, learners: int) -> Non
         node.start(node.id)
     await asyncio.sleep(random.choice([0.0, random.uniform(0, 5)]))
     for node in nodes:
-        state = node.runtime.state
+        state = inside(node).state
         if state.term or state.leader_id or state.membership.peers:
             raise CheckFailed(
                 f"{node} has {state.membership} in term {state.term} before `initialize`"
@@ -147,7 +148,7 @@ async def _initialize_at(
     if random.random() < 0.3:
         node.crash()
         node.start()
-        if not node.runtime.state.membership.is_member(node.id):
+        if not inside(node).membership.is_member(node.id):
             raise CheckFailed(f"{node} was initialized, but lost its membership in a crash")
 
 

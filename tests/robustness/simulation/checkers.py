@@ -19,6 +19,7 @@ from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.fault_injection.runner import RECOVERY_TIMEOUT
 from raftify.testing.simulation.node import CRASH, SimulatedNode
 from raftify.testing.simulation.observer import InvariantFailure, NodeView, Observer
+from tests.support.inspection import inside
 
 #: Maximum number of seconds that the callbacks of a leader task take to clean up.
 _CLEANUP_SECONDS = 0.3
@@ -80,7 +81,7 @@ class LeaderTaskChecker(Actor, Observer):
         facade, process = node.facade, node.process
         if self.context.is_lost(node.id):
             return
-        if facade is None or process is None or node.frozen or node.runtime.state.has_ended():
+        if facade is None or process is None or node.frozen or inside(node).state.has_ended():
             return
         if start_count != node.start_count:
             callbacks = TaskCallbacks(self, node, Random(self._random.getrandbits(64)))
@@ -110,7 +111,7 @@ class LeaderTaskChecker(Actor, Observer):
 
         def only_leader_is_active() -> bool:
             active = {node_id: run.term for node_id, run in self._active.items()}
-            return active == {leader.id: leader.runtime.state.term}
+            return active == {leader.id: inside(leader).term}
 
         try:
             await self.context.cluster.until(only_leader_is_active, RECOVERY_TIMEOUT)
@@ -122,7 +123,7 @@ class LeaderTaskChecker(Actor, Observer):
     # -- callbacks of the tasks ---------------------------------------------------------------
 
     def on_task_start(self, node: SimulatedNode, task: LeaderTask, term: int) -> TaskRun:
-        context, state = self.context, node.runtime.state
+        context, state = self.context, inside(node).state
         if context.is_lost(node.id):
             run = self._active[node.id] = TaskRun(term)
             return run
@@ -326,7 +327,7 @@ class ArchiveChecker(Actor, Observer):
             self._check_node(node)
 
     def _check_node(self, node: SimulatedNode) -> None:
-        first_index = node.runtime.storage.first_index()
+        first_index = inside(node).storage.first_index()
         next_index = BOOTSTRAP_INDEX + 1
         for entry in _archived_entries(node):
             self.context.observations["archived entries"] += 1
@@ -346,7 +347,7 @@ class ArchiveChecker(Actor, Observer):
 
 
 def _archived_entries(node: SimulatedNode) -> Iterator[Entry]:
-    folder = node.runtime.storage.archive_folder(Path())
+    folder = inside(node).storage.archive_folder(Path())
     try:
         reader = ArchiveReader(folder)
     except NotALogDirectory:

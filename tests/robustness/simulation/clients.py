@@ -10,6 +10,7 @@ from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
 from tests.robustness.simulation.unreliable_client import BrokenConnections
+from tests.support.inspection import inside
 
 #: Seconds between two checks for new leaders.
 _POLL_INTERVAL = 0.05
@@ -104,8 +105,8 @@ class NewLeaderClient(WorkloadClient):
         context = self.context
         while not context.over:
             leader = context.find_leader()
-            if leader is not None and leader.runtime.state.term > self._last_term:
-                self._last_term = leader.runtime.state.term
+            if leader is not None and inside(leader).term > self._last_term:
+                self._last_term = inside(leader).term
                 await self.execute_operation()
             await sleep_until_end(context, _POLL_INTERVAL)
         await self.close()
@@ -151,4 +152,4 @@ class StaleLeaderClient(WorkloadClient):
     def _leaders(self) -> list[SimulatedNode]:
         """Return all leaders, the highest term first. Older leaders must then see its writes."""
         leaders = [node for node in self.context.cluster.nodes.values() if node.leads]
-        return sorted(leaders, key=lambda node: node.runtime.state.term, reverse=True)
+        return sorted(leaders, key=lambda node: inside(node).term, reverse=True)

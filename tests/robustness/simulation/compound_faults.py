@@ -20,6 +20,7 @@ from raftify.testing.simulation.network import LinkConditions
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
 from tests.robustness.simulation.requests import propose_many
+from tests.support.inspection import inside
 
 CompoundFault = Callable[[RunContext, Random], Awaitable[None]]
 
@@ -95,7 +96,7 @@ async def snapshot_during_change(context: RunContext, random: Random) -> None:
     The snapshot is written quickly, while a slow write of the log can still be in progress.
     """
     leader, node = context.require_leader(), context.pick_node(random)
-    state = node.runtime.state
+    state = inside(node).state
     before = state.membership.index
 
     def has_applied(_metrics: object) -> bool:
@@ -171,7 +172,7 @@ async def leader_in_minority(context: RunContext, random: Random) -> None:
     minority needs a snapshot.
     """
     leader = context.require_leader()
-    conf_state = leader.runtime.state.membership.conf_state
+    conf_state = inside(leader).membership.conf_state
     voters = [i for i in conf_state.voters if i != leader.id]
     if not voters:
         raise NotPossible("the leader is the only voter")

@@ -25,6 +25,7 @@ from raftify.testing.fault_injection.context import (
     sleep_until_end,
 )
 from raftify.testing.simulation.node import SimulatedNode
+from tests.support.inspection import inside
 
 #: Seconds to wait until the loss of a disk is safe.
 _SEARCH_TIMEOUT = 5.0
@@ -67,7 +68,7 @@ async def _try_find_removable_node(context: RunContext, random: Random) -> Simul
     # entries of earlier terms that it does not contain will never be committed.
     if core is None or core.role is not Role.LEADER or core.has_pending_conf():
         return None
-    conf_state = leader.runtime.state.membership.conf_state
+    conf_state = inside(leader).membership.conf_state
     if len(conf_state.voters) < 3 or conf_state.voters_outgoing:
         return None
     if not context.all_addresses_known():
@@ -224,7 +225,7 @@ def _all_know_store_of(context: RunContext, node: SimulatedNode) -> bool:
 
     Any other node would accept an empty disk under the same node id.
     """
-    store_id = node.runtime.state.identity.store_id
+    store_id = inside(node).store_id
     others = [other for other in context.cluster.nodes.values() if other is not node]
     return all(_store_id_at(other, node.id) == store_id for other in others)
 
@@ -235,7 +236,7 @@ def _store_id_at(other: SimulatedNode, node_id: int) -> str:
     store_id = peer.store_id if peer is not None else ""
     if other.running:
         with suppress(StorageError):
-            store_id = store_id or other.runtime.storage.known_store_ids().get(node_id, "")
+            store_id = store_id or inside(other).storage.known_store_ids().get(node_id, "")
     return store_id
 
 
@@ -275,7 +276,7 @@ def _current_members(context: RunContext, node: SimulatedNode) -> Peers | None:
     Returns None if `node` is not a member, or if another member has no log or no cluster UID. Such
     a member may rightly vote for any node that bootstraps a cluster.
     """
-    memberships = [other.runtime.state.membership for other in context.running()]
+    memberships = [inside(other).membership for other in context.running()]
     newest = max(memberships, key=lambda each: each.index, default=None)
     if newest is None or node.id not in newest.peers:
         return None
@@ -299,11 +300,11 @@ async def replace_machine(
     """
     node = machine.node
     await member.raft.read_index(timeout=timeout)  # an old membership can lack the id
-    if member.runtime.state.membership.is_member(node.id):
+    if inside(member).membership.is_member(node.id):
         try:
             await member.raft.change_config(remove=[node.id], timeout=timeout)
         except ConfChangeRejected:
-            if member.runtime.state.membership.conf_state.voters_outgoing:
+            if inside(member).membership.conf_state.voters_outgoing:
                 await member.raft.admin.leave_joint(timeout=timeout)
             raise
     # An earlier attempt to join can have failed with data on the disk, also by a crash.

@@ -10,12 +10,14 @@ from random import Random
 
 from raftify.cluster.open_store import prepare_store
 from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, StorageError
+from raftify.node.shared.degradation import ClusterHealth
 from raftify.peers import Address
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation.cluster import SimulatedCluster
 from raftify.testing.simulation.node import SimulatedNode
+from tests.support.inspection import inside
 
 #: Timeout of each request.
 _TIMEOUT = 10.0
@@ -59,7 +61,7 @@ async def disaster_recovery(context: RunContext, members: list[SimulatedNode]) -
     """
     random = Random(f"{context.config.seed}/refounding")
     source = random.choice(members)
-    applied, state = source.runtime.state.applied, context.workload.state(source.machine)
+    applied, state = inside(source).applied, context.workload.state(source.machine)
     index = await source.raft.admin.make_snapshot(timeout=_TIMEOUT)
     # A comparison of the states can append an entry at any time.
     if index < applied:
@@ -111,7 +113,7 @@ def _create_cluster(context: RunContext) -> SimulatedCluster:
 
 
 def _copy_snapshot(source: SimulatedNode, directory: Path) -> Path:
-    storage = source.runtime.storage
+    storage = inside(source).storage
     with storage.open_snapshot(storage.latest_snapshot()) as file:
         path = directory / "saved.snapshot"
         path.write_bytes(file.read())
@@ -175,7 +177,7 @@ async def _check_new_cluster(
 
 
 def _has_bad_link(node: SimulatedNode) -> bool:
-    own = node.runtime.context.health.members.get(node.id)
+    own = inside(node).part(ClusterHealth).members.get(node.id)
     return own is not None and any(x.slow_round_trip_seconds > 0.05 for x in own.links.values())
 
 
@@ -195,13 +197,13 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     await asyncio.sleep(context.faults_ended + rounds - context.now)
     await context.cluster.until(lambda: not any(map(_has_bad_link, context.running())))
     leader = await context.cluster.leader()
-    voters = [context.cluster.nodes[i] for i in leader.runtime.state.membership.conf_state.voters]
+    voters = [context.cluster.nodes[i] for i in inside(leader).voters]
     if len(voters) < 3:
         context.skipped["leader cannot reach a voter: too few voters"] += 1
         return
     voter = random.choice([node for node in voters if node is not leader])
     context.count_fault("leader cannot reach a voter")
-    term = leader.runtime.state.term
+    term = inside(leader).term
     context.cluster.network.cut(leader.name, voter.name)
     try:
         await leader.raft.admin.transfer_leader(voter.id, timeout=_TRANSFER_TIMEOUT)
@@ -213,7 +215,7 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
         raise CheckFailed(f"{leader} cannot reach {voter}, but reports a transfer to it")
     await asyncio.sleep(_PARTITION_TIMEOUTS * context.election_timeout(leader))
     context.cluster.network.reconnect(leader.name, voter.name)
-    if not leader.leads or leader.runtime.state.term != term:
+    if not leader.leads or inside(leader).term != term:
         raise CheckFailed(f"{leader} lost leadership because it could not reach {voter}")
     await context.cluster.converge()
 
@@ -231,7 +233,7 @@ async def check_planned_leader_exit(context: RunContext, random: Random) -> None
     # A leader does not transfer leadership back to a node that has just transferred it.
     await asyncio.sleep(config.conf_change_request_timeout)
     leader = await context.cluster.leader()
-    voters = leader.runtime.state.membership.conf_state.voters
+    voters = inside(leader).voters
     leaves = random.random() < 0.5
     # After a stop, the only other voter has no quorum, so it does not become leader.
     if len(voters) < (2 if leaves else 3):

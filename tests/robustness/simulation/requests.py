@@ -12,6 +12,7 @@ from raftify.client.client import RaftServiceClient
 from raftify.core import RawNode
 from raftify.core.types import Message, MessageType
 from raftify.errors import ConfChangeRejected, ConfigError, OutcomeUnknown, RaftifyError
+from raftify.node.shared.loop_queue import ReadyLoopExecutor
 from raftify.testing.fault_injection.context import (
     NotPossible,
     RunContext,
@@ -21,6 +22,7 @@ from raftify.testing.fault_injection.context import (
 from raftify.testing.history.recorder import Call
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
+from tests.support.inspection import inside
 from tests.support.simulated_attacker import attack_by_outsider
 from tests.support.simulation import inject_message, start_proposal
 
@@ -64,10 +66,8 @@ async def make_snapshot(context: RunContext, random: Random) -> None:
 async def request_snapshot(context: RunContext, random: Random) -> None:
     """Let a follower replace its state by a snapshot of the leader."""
     node = context.pick_node(random)
-    parts = node.runtime.context
-    await node.call(
-        lambda _: parts.loop_executor.call(lambda raw: raw.request_snapshot(), _TIMEOUT)
-    )
+    executor = inside(node).part(ReadyLoopExecutor)
+    await node.call(lambda _: executor.call(lambda raw: raw.request_snapshot(), _TIMEOUT))
 
 
 async def campaign(context: RunContext, random: Random) -> None:
@@ -85,7 +85,7 @@ async def step_down(context: RunContext, _random: Random) -> None:
 async def ping(context: RunContext, _random: Random) -> None:
     """Let the leader send heartbeats immediately."""
     node = context.require_leader()
-    await node.call(lambda raft: raft._node.context.loop_executor.call(RawNode.ping, _TIMEOUT))
+    await node.call(lambda raft: inside(raft).part(ReadyLoopExecutor).call(RawNode.ping, _TIMEOUT))
 
 
 async def concurrent_proposals(context: RunContext, random: Random) -> None:
@@ -193,7 +193,7 @@ def _has_caught_up(context: RunContext, node: SimulatedNode) -> bool:
     leader = context.find_leader()
     if leader is None or not node.running:
         return False
-    return node.runtime.state.applied >= leader.runtime.state.committed
+    return inside(node).applied >= inside(leader).committed
 
 
 # Requests of external clients
@@ -255,7 +255,7 @@ async def concurrent_proposals_by_client(context: RunContext, random: Random) ->
 async def inspection_by_client(context: RunContext, random: Random) -> None:
     """Call all methods of the client that only read."""
     node = context.pick_node(random)
-    applied = max(other.runtime.state.applied for other in context.running())
+    applied = max(inside(other).applied for other in context.running())
     node_id = node.id
     async with _connect(context, node) as client:
         index = await client.read_index()
@@ -309,7 +309,7 @@ async def second_initialize(context: RunContext, random: Random) -> None:
 
 def _has_durable_cluster(context: RunContext, node: SimulatedNode) -> bool:
     """Return True if `node` still has its cluster after a crash."""
-    machine, membership = context.machine_of(node), node.runtime.state.membership
+    machine, membership = context.machine_of(node), inside(node).membership
     is_available = not machine.disk_lost and not machine.reserved
     return is_available and bool(membership.peers) and node.view.disk.last_index > 0
 
@@ -323,7 +323,7 @@ async def wrong_address(context: RunContext, random: Random) -> None:
         raise NotPossible("the address of another node is not known")
     nodes = list(context.cluster.nodes.values())
     node, other = random.choice(nodes), random.choice(nodes)
-    if not node.runtime.state.membership.is_member(node.id):
+    if not inside(node).membership.is_member(node.id):
         # It waits for connections and knows no members, so it could not report its address.
         raise NotPossible(f"{node} is no member")
     address = random.choice([f"{node.name}:9", f"{other.name}:9", other.address, node.address])

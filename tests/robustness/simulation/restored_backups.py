@@ -21,6 +21,7 @@ from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor, sleep_until_end
 from raftify.testing.simulation import simulate
 from tests.support.backups import read_all
+from tests.support.inspection import inside
 from tests.support.releases.ledger import contradictions
 
 
@@ -70,7 +71,7 @@ class BackupTaker(Actor):
         name = f"the {kind} of {node.name} at {self.context.now:.3f} s"
         results = self._workload.known_results(self.context)
         async with asyncio.timeout(5):
-            data = await node.call(lambda _: read_all(node.runtime.api, timeout=3, stale=is_stale))
+            data = await node.call(lambda _: read_all(inside(node).api, timeout=3, stale=is_stale))
         self._backups.append(Backup(name, data, is_stale, results, self._workload.bad_interval))
 
     async def finish(self, members):
@@ -93,7 +94,7 @@ class BackupTaker(Actor):
         try:
             await node.raft.propose(workload.plain_write(number), timeout=30)
         except RaftifyError as error:
-            pause = node.runtime.state.pause
+            pause = inside(node).pause
             raise CheckFailed(f"{backup.name} does not serve: {pause or error}") from error
         *lines, _ = node.machine.rows()
         if changed := set(lines) - workload.calls(self.context).keys():

@@ -27,6 +27,7 @@ from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor
 from raftify.testing.simulation.network import LinkConditions
 from raftify.testing.simulation.observer import Observer
+from tests.support.inspection import inside
 
 _INTERVAL = 0.25
 
@@ -162,7 +163,7 @@ class ServingCheck(Actor):
 
 def has_paused_for_its_release(node):
     """Return True if an older release cannot continue. The last one has the code for all data."""
-    return not node.machine.is_last_release and bool(node.runtime.state.condition.pause)
+    return not node.machine.is_last_release and bool(inside(node).state.condition.pause)
 
 
 class Drill(Actor):

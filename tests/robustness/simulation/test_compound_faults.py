@@ -26,6 +26,7 @@ from tests.robustness.simulation.compound_faults import (
     snapshot_during_change,
 )
 from tests.robustness.simulation.helpers import context_of
+from tests.support.inspection import inside
 
 
 class TruncationCounter(LogInvariant):
@@ -196,7 +197,7 @@ def test_snapshot_is_requested_before_the_change_is_durable() -> None:
         await context.cluster.until(lambda: any(n.disk_latency > 0.001 for n in context.running()))
         slow = max(context.running(), key=lambda node: node.disk_latency)
         await context.cluster.until(lambda: slow.disk_latency == 0.001)
-        lags.append(slow.runtime.state.membership.index - slow.view.disk.membership.index)
+        lags.append(inside(slow).membership.index - slow.view.disk.membership.index)
         await disturbance
         assert slow.view.disk.snapshot_index >= (await change).index
         await leader.raft.change_config(remove=[9])

@@ -22,6 +22,7 @@ from tests.robustness.simulation.membership_changes import (
     maybe_slow_leader,
     retry_while_pending,
 )
+from tests.support.inspection import inside
 
 
 def test_pending_change_is_repeated_for_one_second() -> None:
@@ -65,7 +66,7 @@ def remove_two(seed: int) -> bool:
             await asyncio.gather(*changes, return_exceptions=True)
         assert leader.disk_latency == 0.001
         leader = await cluster.leader()
-        removed.append(len(leader.runtime.state.membership.member_ids()) == 3)
+        removed.append(len(inside(leader).membership.member_ids()) == 3)
 
     simulate(scenario, machine=Store, seed=seed, observers=[AllInvariants()])
     return removed[0]
@@ -129,7 +130,7 @@ def test_all_voters_are_replaced_in_one_change(size: int) -> None:
             await MembershipNemesis(context).replace_voters()
         milestones.update(context.milestones)
         leader = await cluster.leader()
-        voters = leader.runtime.state.membership.conf_state.voters
+        voters = inside(leader).voters
         assert len(voters) == size
         if context.milestones["all voters replaced in one change"]:
             assert min(voters) > size

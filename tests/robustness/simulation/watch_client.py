@@ -13,6 +13,7 @@ from raftify.errors import ConfigError, DeadlineExceeded, RaftifyError
 from raftify.testing.fault_injection.context import Actor, RunContext, error_name, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.wire.report import Metrics, RunningState
+from tests.support.inspection import inside
 
 #: Seconds that a wait may end after its deadline. Code takes no virtual time, but the timer of the
 #: node may be rounded.
@@ -124,7 +125,7 @@ class WatchClient(Actor):
     async def _wait(self, node: SimulatedNode) -> None:
         """Wait for a condition that may be true already, become true later, or stay false."""
         random, context = self.random, self.context
-        if node.runtime.state.has_ended():
+        if inside(node).state.has_ended():
             return
         name, arguments, stays_true = self._draw_condition(node)
         timeout = random.choice([0.05, 0.5, 3.0])
@@ -177,9 +178,9 @@ class WatchClient(Actor):
     async def _read_index(self, node: SimulatedNode) -> None:
         """Check that `node` has applied all entries that any node had applied before the call."""
         context = self.context
-        before = max(other.runtime.state.applied for other in context.running())
+        before = max(inside(other).applied for other in context.running())
         index = await node.raft.read_index(timeout=self.random.choice([0.5, 5.0]))
-        applied = node.runtime.state.applied
+        applied = inside(node).applied
         if applied < index or index < before:
             context.fail(
                 f"read_index at {node} returned {index}, but {applied} is applied, and a node had "

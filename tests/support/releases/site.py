@@ -15,6 +15,7 @@ from typing import Any
 from raftify import ApplyFailed, DeadlineExceeded, RaftifyError, RejectEntry
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.problem import Problem, ProblemKind
+from tests.support.inspection import inside
 from tests.support.releases.ledger import (
     AsyncLedger,
     AtomicLedger,
@@ -150,16 +151,16 @@ class Site:
         self, release: str, nodes: Iterable[Node] | None = None, **attributes: Any
     ) -> None:
         for node in self.nodes if nodes is None else nodes:
-            assert await self.restart(node, release, **attributes), node.runtime.state.pause
+            assert await self.restart(node, release, **attributes), inside(node).pause
 
     async def reach_version(self, version: int) -> None:
         await self.cluster.until(lambda: set(self.versions()) == {version})
 
     def versions(self) -> list[int]:
-        return [node.runtime.state.cluster_release.version for node in self.cluster.running()]
+        return [inside(node).state.cluster_release.version for node in self.cluster.running()]
 
     def problems(self, kind: ProblemKind) -> list[Problem]:
-        reports = (node.runtime.parts.health.monitor.problems for node in self.cluster.running())
+        reports = (inside(node).problems for node in self.cluster.running())
         return [problem for problems in reports for problem in problems if problem.kind is kind]
 
     def alarms(self) -> list[Problem]:

@@ -24,6 +24,7 @@ from raftify.testing.simulation import (
     simulate,
 )
 from raftify.testing.simulation.trace import Ended, Restored, Started
+from tests.support.inspection import inside
 from tests.support.machines import PlainTally, Tally
 
 
@@ -101,7 +102,7 @@ def test_initialize_bootstraps_a_cluster_with_a_learner() -> None:
     async def scenario(cluster: SimulatedCluster[Tally]) -> None:
         nodes = await cluster.initialize(2, learners=1)
         assert [node.id for node in nodes] == [1, 2, 3]
-        conf = (await cluster.leader()).runtime.state.membership.conf_state
+        conf = inside(await cluster.leader()).membership.conf_state
         assert (conf.voters, conf.learners) == ((1, 2), (3,))
         await (await cluster.leader()).raft.propose(b"x")
         await cluster.converge()
@@ -116,7 +117,7 @@ def test_waiting_nodes_have_no_cluster_until_initialize() -> None:
         for node_id in peers:
             cluster.nodes[node_id].start(node_id)
         await asyncio.sleep(30)
-        assert all(not node.runtime.state.term for node in cluster.nodes.values())
+        assert all(not inside(node).term for node in cluster.nodes.values())
         await cluster.nodes[2].raft.initialize(peers)
         cluster.nodes[2].crash()
         cluster.nodes[2].start()
@@ -134,7 +135,7 @@ def test_a_static_cluster_starts_with_the_given_leader_and_learners(first: int) 
         assert leader.id == first
         election_timeout = cluster.config.election_timeout
         assert cluster.now < election_timeout
-        conf = leader.runtime.state.membership.conf_state
+        conf = inside(leader).membership.conf_state
         assert (conf.voters, conf.learners) == ((1, 2, 3), (4, 5))
         await cluster.converge()
 

@@ -14,6 +14,7 @@ from raftify.errors import NoLeader, OutcomeUnknown
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.trace import Delivered, Disturbed, Dropped, Sent
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 
 Scenario = Callable[[SimulatedCluster[Tally]], Awaitable[None]]
@@ -80,7 +81,7 @@ def heartbeats_under(conditions: LinkConditions, monkeypatch: pytest.MonkeyPatch
         for number in range(200):
             kind, context = MessageType.HEARTBEAT_RESPONSE, b"number %d" % number
             message = Message(kind, to=2, from_=1, term=1, context=context)
-            cluster.nodes[1].runtime.context.transport.send([message])
+            inside(cluster.nodes[1]).transport.send([message])
             await asyncio.sleep(0.01)
         await asyncio.sleep(2)
 
@@ -202,10 +203,10 @@ def test_a_partial_partition_has_one_stable_leader() -> None:
         cluster.network.cut(nodes[1].name, nodes[2].name, both_ways=True)
         await asyncio.sleep(5)
         leader = await cluster.leader()
-        term = leader.runtime.state.term
+        term = inside(leader).term
         await leader.raft.propose(b"through the middle")
         await asyncio.sleep(20)
-        assert (await cluster.leader()).runtime.state.term == term
+        assert inside(await cluster.leader()).term == term
 
     run(scenario)
 
@@ -271,12 +272,12 @@ def test_a_snapshot_is_transferred_in_chunks_despite_faults(
         for number in range(200):
             await leader.raft.propose(f"entry-{number}".encode())
         for node in cluster.running():  # the faults can move the leadership
-            await node.applied(leader.runtime.state.applied)
+            await node.applied(inside(leader).applied)
             await node.raft.admin.make_snapshot()
         await asyncio.sleep(2)  # until then, the queue for the absent node keeps the entries
         cluster.network.set_conditions(LinkConditions(loss=0.02, corrupt=0.1))
         follower.start()
-        await follower.applied(leader.runtime.state.applied, timeout=300)
+        await follower.applied(inside(leader).applied, timeout=300)
         assert follower.machine.restored == 1
         assert len(follower.machine.order) == 200
         assert cluster.network.counts["corrupt"] > 0

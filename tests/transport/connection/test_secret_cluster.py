@@ -22,6 +22,7 @@ from raftify.transport.connection.authority import issue_from_secret
 from raftify.transport.interface import Handshake
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.transport.protocol.handshake import sender_proof
+from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -188,9 +189,7 @@ async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path)
                 Config.cluster_id,
                 follower.id,
                 leader.id,
-                sender_proof=sender_proof(
-                    follower.raft._node.state.identity.store_id, follower.id, leader.id
-                ),
+                sender_proof=sender_proof(inside(follower.raft).store_id, follower.id, leader.id),
             )
             remote = GrpcRemoteNode(
                 leader.address,

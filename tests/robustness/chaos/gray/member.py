@@ -14,7 +14,9 @@ from typing import Any
 
 from examples.support.children import serve_commands
 from raftify import AbstractStateMachine, Raft, new_event_loop
+from raftify.node.shared.context import NodeContext
 from raftify.storage.interface import WriteBatch
+from tests.support.inspection import inside
 
 
 class Numbers(AbstractStateMachine):
@@ -54,7 +56,7 @@ class Commands:
         await self._raft.ready()
 
     async def slow_disk(self, seconds: float | None) -> None:
-        storage: Any = self._raft._node.storage
+        storage: Any = inside(self._raft).storage
         write = storage.write
 
         def write_slowly(batch: WriteBatch) -> None:
@@ -75,7 +77,9 @@ class Commands:
 
     async def move_wall_clock(self, seconds: float) -> None:
         """Namespaces share the real clock, and gRPC needs a `time.time` that agrees with it."""
-        object.__setattr__(self._raft._node.context, "wall_clock", lambda: time.time() + seconds)
+        object.__setattr__(
+            inside(self._raft).part(NodeContext), "wall_clock", lambda: time.time() + seconds
+        )
 
 
 async def run(name: str, directory: str, address: str, *cluster: str) -> None:

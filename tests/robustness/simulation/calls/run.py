@@ -37,6 +37,7 @@ from raftify.testing.simulation.trace import Trace
 from tests.robustness.simulation.calls.callers import MAX_PROPOSAL_BYTES, STEADY_CLIENT, Callers
 from tests.robustness.simulation.calls.checks import AppliedLog, check_effects, check_errors
 from tests.robustness.simulation.calls.ledgers import Ledger, SqliteLedger
+from tests.support.inspection import inside
 from tests.support.simulation import reset_connections, stop_all
 
 Cluster = SimulatedCluster[Any]
@@ -174,7 +175,7 @@ class CallsRun:
         random = cluster.random
         await asyncio.sleep(random.random())
         leader = await cluster.leader()
-        state = leader.runtime.state
+        state = inside(leader).state
         # Some members can be behind in `apply` when they become the leader.
         for node in cluster.nodes.values():
             node.apply_latency = random.choice([0.0001, 0.0001, 0.02])
@@ -196,7 +197,7 @@ class CallsRun:
         while True:
             await asyncio.sleep(1)
             for node in cluster.running():
-                found = re.search(r"cannot apply entry (\d+)", node.runtime.state.pause)
+                found = re.search(r"cannot apply entry (\d+)", inside(node).pause)
                 if found and node.leads:
                     with suppress(RaftifyError):
                         await node.raft.admin.reject_failed_entry(int(found[1]))

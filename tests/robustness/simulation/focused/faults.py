@@ -14,6 +14,7 @@ from raftify.testing.simulation.node import SimulatedNode
 from tests.robustness.simulation.compound_faults import block, compact_log, pick_follower
 from tests.robustness.simulation.membership_changes import leave, remove_by
 from tests.robustness.simulation.requests import propose_many
+from tests.support.inspection import inside
 
 #: Timeout of one request.
 _TIMEOUT = 3.0
@@ -198,14 +199,14 @@ async def restart_after_a_join_and_a_removal(context: RunContext, random: Random
 async def _three_voters(context: RunContext) -> tuple[SimulatedNode, list[SimulatedNode]]:
     """Return the leader and all voters. Let a node join if there are fewer than three."""
     leader = context.require_leader()
-    if len(leader.runtime.state.membership.conf_state.voters) < 3:
+    if len(inside(leader).voters) < 3:
         await context.cluster.join(leader)
-    voters = leader.runtime.state.membership.conf_state.voters
+    voters = inside(leader).voters
     return leader, [node for node in context.running() if node.id in voters]
 
 
 async def _stall_without(node: SimulatedNode, node_id: int) -> None:
     node.disk_latency = 0.05
-    while node.runtime.state.membership.is_member(node_id):  # noqa: ASYNC110 - it has no event
+    while inside(node).membership.is_member(node_id):  # noqa: ASYNC110 - it has no event
         await asyncio.sleep(0.01)
     node.stall()
