@@ -54,7 +54,7 @@ def import_lazily(namespace: dict[str, Any], places: Mapping[str, str], name: st
     for part in places[name].partition(":")[0].split("."):
         module = import_module(f"{module}.{part}").__name__
     namespace[name] = resolve_name(f"{package}.{places[name]}")
-    # A program also gets objects of classes that it never imports, such as a `Session`.
+    # A program also gets objects of classes that it never imports, such as a `Membership`.
     for place in places.values():
         path, _, attribute = place.partition(":")
         report_as_public(package, [getattr(sys.modules.get(f"{package}.{path}"), attribute, None)])

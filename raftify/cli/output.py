@@ -31,7 +31,6 @@ from rich.text import Text
 
 from raftify.errors import Rejected
 from raftify.errors.text import printable
-from raftify.peers import MIN_FEATURE_LEVEL
 
 #: A description of a node, a log or a membership, with values that JSON can contain.
 Json = Mapping[str, Any]
@@ -211,8 +210,6 @@ def _roles(membership: Json) -> dict[int, str]:
 
 def _membership_title(membership: Json) -> str:
     title = f"Members, last change at index {membership['index']}"
-    if membership["feature_level"] != MIN_FEATURE_LEVEL:
-        title += f", feature level {membership['feature_level']}"
     if membership["voters_outgoing"]:
         ends = "ends automatically" if membership.get("auto_leave") else "ends with leave-joint"
         title += f" (joint, {ends})"

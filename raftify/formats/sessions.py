@@ -40,8 +40,6 @@ from raftify.formats.early import PREFIX, EarlyHeaders, header_for_display
 _HEADER: Final = Struct("<8xQQ8sQQQ")
 #: Values of the session id for entries that belong to no session.
 _OPEN, _TICK, _ESCAPE = range(3)
-#: A caller without a tag can put this header before its data. The leader removes it.
-ESCAPE_HEADER: Final = PREFIX + _HEADER.pack(0, 0, b"", _ESCAPE, 0, 0)[len(PREFIX) :]
 
 #: Microseconds of elapsed time after which an unused session expires.
 _TTL: Final = 600_000_000

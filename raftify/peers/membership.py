@@ -60,10 +60,8 @@ class Membership:
             a name). It is empty on a joining node until it has received the membership.
         predecessor_uids: `cluster_uid` of the clusters that `raftify-cli recover` created this one
             from, the oldest first. Usually empty.
-        feature_level: all members support the features of this level, now and in future: nodes of
-            older releases are rejected. It increases only with `raise_feature_level`. Before a
-            leader appends a new kind of entry, it must check that the level is high enough.
-            New clusters have the highest level of their release.
+        feature_level: the version of raftify's protocol, and the number of the storage format. A
+            membership of an older format gets the level of this release when it is read.
         blocked_names: names of the machines that must not join; see `raft.admin.block_machines`.
         restore_id: is new after each restore from a backup or a snapshot, and empty before the
             first. `recover` keeps it. So a program can notice that its data may be that of a drill.

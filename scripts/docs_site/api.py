@@ -17,7 +17,7 @@ from scripts.docs_site.tasks import GROUPED_CLASSES, by_task
 
 #: A program gets the objects of these classes from a call, so their constructors are private.
 _PRIVATE_CONSTRUCTORS = {
-    "Raft", "Session", "NodeAdmin", "ClientAdmin", "LeaderTask", "Wait", "Watch", "LmdbStorage",
+    "Raft", "NodeAdmin", "ClientAdmin", "LeaderTask", "Wait", "Watch", "LmdbStorage",
     "KeyValueStorage", "LogReader", "Call", "RunContext", "SimulatedCluster", "SimulatedNetwork",
     "SimulatedNode",
 }  # fmt: skip

@@ -10,7 +10,7 @@ _TASKS = {
     "Start and stop": (
         "open ready run lifespan quit close wait_until_stopped bootstrap initialize handle"
     ),
-    "Write": "propose propose_many session",
+    "Write": "propose propose_many",
     "Read": "read query wait_for wait_for_version read_index state_machine read_state",
     "Membership": (
         "add_learner change_membership change_config add_peers request_id join_cluster leave "

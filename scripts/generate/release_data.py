@@ -125,8 +125,9 @@ class Site:
         """Write a batch in a new session, and then one entry of each other kind."""
         self._rounds += 1
         name = self._rounds
+        client: Any  # earlier releases have further methods
         async with raftify.create_client(self._address) as client:
-            session = client.session()
+            session = client.session() if _HAS_SESSIONS else client
             count = 60 if takes_snapshot else 8
             words = [f"{'refused' * (i == 3)}word {name}-{i}" for i in range(count)]
             batch = asyncio.gather(*(self._put(session, word) for word in words))

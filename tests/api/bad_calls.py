@@ -92,7 +92,6 @@ RAFT: Final[Table] = {
     "wait_for": {"data": "awaited", "until": "until", "timeout": "timeout"},
     "wait_for_version": {"version": "index", "timeout": "timeout"},
     "read_index": _TIMED,
-    "session": {},
     "initialize": {"members": "first_members", "timeout": "timeout"},
     **_MEMBERSHIP,
     "get_peers": {},
@@ -111,7 +110,6 @@ RAFT: Final[Table] = {
 _ADMIN: Final[Table] = {
     "wait_for_member": {"node_id": "node_id", "timeout": "timeout"},
     "leave_joint": _TIMED,
-    "raise_feature_level": _TIMED,
     "block_machines": {"names": "names", "unblock": "flag", "timeout": "timeout"},
     "transfer_leader": {"node_id": "successor", "timeout": "timeout"},
     "make_snapshot": _TIMED,
@@ -148,7 +146,6 @@ CLIENT: Final[Table] = {
     "wait_for": {"data": "awaited", "until": "until", "timeout": "timeout"},
     "wait_for_version": {"version": "index", "timeout": "timeout"},
     "read_index": _TIMED,
-    "session": {},
     "addresses": {},
     **_MEMBERSHIP,
     "request_id": {"raft_addr": "address", "identity": "identity", "timeout": "timeout"},

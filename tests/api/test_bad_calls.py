@@ -152,16 +152,13 @@ async def test_functions_without_a_node(
 
 def error_for(call: str, bad: object) -> type[Exception]:
     """Return ConfigError if `bad` has the right type for `call`, and otherwise TypeError."""
-    is_timeout = isinstance(bad, int | float) and "timeout=bad" in call
     is_address = isinstance(bad, str) and "serve_http(raft, bad)" in call
-    return ConfigError if is_timeout or is_address else TypeError
+    return ConfigError if is_address else TypeError
 
 
 @pytest.mark.real
-async def test_sessions_and_monitoring(node: LocalNode) -> None:
+async def test_monitoring(node: LocalNode) -> None:
     calls = [
-        "raft.session().propose(bad)",
-        "raft.session().propose(b'', timeout=bad)",
         "serve_http(bad, 'a:1').__aenter__()",
         "serve_http(raft, bad).__aenter__()",
         "serve_http(raft, 'a:1', console=bad).__aenter__()",

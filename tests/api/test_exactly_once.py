@@ -11,16 +11,15 @@ from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import follower, simulated, tally
 
 
-@pytest.mark.parametrize("in_session", [False, True])
 @pytest.mark.parametrize("caller", ["client", "follower"])
 @simulated()
 async def test_a_lost_response_leads_to_the_first_result(
-    cluster: SimulatedCluster, caller: str, in_session: bool
+    cluster: SimulatedCluster, caller: str
 ) -> None:
     leader = await cluster.leader()
     other = await follower(cluster)
     target = cluster.client() if caller == "client" else other.raft
-    propose = target.session().propose if in_session else target.propose
+    propose = target.propose
     assert await other.call(lambda _: propose(b"a")) == b"a:1"
     index = leader.raft.metrics().last_index + 5
     for node in cluster.running():

@@ -248,7 +248,6 @@ def test_a_frozen_class_and_an_os_error_arrive(machine: Any) -> None:
             entry = Fail(number)
             for call, data in [
                 (caller.propose, entry),
-                (caller.session().propose, entry),
                 (caller.propose_many, [entry]),
             ]:
                 with pytest.raises(RejectEntry) as rejected:

@@ -173,10 +173,10 @@ def test_the_framework_returns_blocking_objects() -> None:
     with blocking.Raft.bootstrap(1, address, MemStorage(), machine, CONFIG) as raft:
         assert raft.wait().leader().leader_id == next(raft.watch()).leader_id == 1
         assert assert_type(raft.state_machine(), Inverse) is machine
-        assert raft.session().propose(b"2") == raft.propose(b"2") == b"0.5"
+        assert raft.propose(b"2") == b"0.5"
         assert blocking.Raft.request_id(free_address(), address).reserved_id == 2
         with blocking.create_client(address) as client:
-            assert client.propose(b"4") == client.session().propose(b"4") == b"0.25"
+            assert client.propose(b"4") == b"0.25"
             assert client.admin.make_snapshot() == raft.admin.make_snapshot()
             assert client.admin.inspect().node_id == raft.admin.inspect().node_id == 1
     assert raft.metrics().has_ended
@@ -302,7 +302,7 @@ def test_typed_entries_and_queries_return_values(options: dict[str, Any]) -> Non
     ):
         assert assert_type(raft.propose(Add(2)), Total) == Total(2)
         assert raft.propose_many([Add(1), Add(1)]) == [Total(3), Total(4)]
-        assert assert_type(client.session().propose(Add(1)), Total) == Total(5)
+        assert assert_type(client.propose(Add(1)), Total) == Total(5)
         assert assert_type(client.query(GetTotal()), Total) == Total(5)
         assert client.propose(Reset()) is None
         assert raft.query(GetTotal()) == Total(0)

@@ -75,8 +75,6 @@ async def test_create_and_change_a_cluster(tmp_path: Path, cli: CliProcess) -> N
         taken = await cli.run_json("snapshot", three)
         assert taken["index"] == nodes[2].raft.metrics().snapshot > 0
         assert (await cli.run_json("member", "leave-joint", two))["voters"] == [2, 3]
-        assert (await cli.run_json("member", "raise-feature-level", two))["feature_level"] == 2
-        assert "uses feature level 2" in (await cli.run("member", "raise-feature-level", two))[1]
         assert (await nodes[1].raft.propose(b"a")) == b"a:2"
 
 

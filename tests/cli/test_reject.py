@@ -76,7 +76,7 @@ async def reject_as_status_says(servers: Servers, cli: CliProcess, address: str)
 
 async def words_at(address: str | list[str]) -> bytes:
     async with create_client(address, timeout=30) as client:
-        return await client.session().propose(b"list")
+        return await client.propose(b"list")
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ async def servers(tmp_path: Path) -> AsyncIterator[Servers]:
     async with Servers(tmp_path, f"{__name__}:Fragile", FLAGS=str(tmp_path)) as servers:
         await servers.start()
         async with create_client(servers.addresses, timeout=30) as client:
-            await client.session().propose(b"a")
+            await client.propose(b"a")
         yield servers
 
 
@@ -94,27 +94,26 @@ async def test_a_site_survives_a_bug_in_apply(
 ) -> None:
     first, second, _ = servers.addresses
     async with create_client(servers.addresses, timeout=30) as client:
-        session = client.session()
         assert (await cli.run("transfer", first, first, "--timeout=30"))[0] == 0
         with pytest.raises(ApplyFailed, match=r"ValueError at machines\.py"):
-            await session.propose(b"poison")
+            await client.propose(b"poison")
         await status_with(cli, second, "Failed entries since the start: 1")
 
         # The leader crashes during its undo.
         assert (await cli.run("transfer", second, second, "--timeout=30"))[0] == 0
         (tmp_path / f"restore-{servers.nodes[second].pid}").touch()
         with pytest.raises(ApplyFailed):
-            await session.propose(b"poison")
+            await client.propose(b"poison")
         assert await servers.nodes[second].wait() == 9
 
         # That member is down.
         with pytest.raises(ApplyFailed):
-            await session.propose(b"poison")
-        await session.propose(b"b")
+            await client.propose(b"poison")
+        await client.propose(b"b")
         await servers.spawn(second)
         await read_until(servers.nodes[second], " serves ")
         assert (await cli.run("transfer", first, second, "--timeout=30"))[0] == 0
-        assert await session.propose(b"list") == b"a b"
+        assert await client.propose(b"list") == b"a b"
 
 
 @linux_only

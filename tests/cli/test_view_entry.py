@@ -23,7 +23,6 @@ from raftify.wire.records import (
     Release,
     ReserveId,
     SetAddresses,
-    SetFeatureLevel,
     SetRelease,
     encode_command,
     encode_peers,
@@ -71,12 +70,6 @@ def change_entry(change: ConfChangeV2) -> Entry:
                 "command": "set_addresses",
                 "peers": [{"node_id": 2, "address": "h:1"}, {"node_id": 3, "address": "h:2"}],
             },
-        ),
-        (
-            Entry(context=encode_command(SetFeatureLevel(1))),
-            "internal",
-            "raise the feature level to 1",
-            {"command": "set_feature_level", "level": 1},
         ),
         (
             Entry(context=encode_command(SetRelease(Release(2)))),

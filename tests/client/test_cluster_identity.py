@@ -183,7 +183,7 @@ async def test_a_client_stays_in_its_cluster_if_the_recovery_was_a_mistake(
         await client.propose(b"before")
         await cluster.converge()
         cluster.nodes[2].crash()
-        await client.session().propose(b"acknowledged")
+        await client.propose(b"acknowledged")
         recover(cluster.nodes[2])
         cluster.nodes[2].start()
         others = [cluster.nodes[1], cluster.nodes[3]]
@@ -214,12 +214,11 @@ async def test_a_client_follows_a_second_restore_but_does_not_go_back(
         await node.stop()
         copy = node.storage.backup()
         node.start()
-        session = client.session()
         for now in (1.8e9, 1.8e9 + 1):
             await restore(now)
-            # The session of the lost cluster is replaced, and gets none of its results.
-            assert await session.propose(b"a") == b"a:2"
-            assert await session.propose(b"a") == b"a:3"
+            # The client gets no result of the lost cluster.
+            assert await client.propose(b"a") == b"a:2"
+            assert await client.propose(b"a") == b"a:3"
         await restore(1.8e9)
         with pytest.raises(PeerRejected, match="another cluster"):
             await client.propose(b"a")
@@ -299,7 +298,7 @@ async def test_a_client_does_not_follow_during_an_election(
         await client.propose(b"before")
         await cluster.converge()
         recovered.crash()
-        await client.session().propose(b"acknowledged")
+        await client.propose(b"acknowledged")
         for node in others:
             cluster.network.cut(recovered.name, node.name, both_ways=True)
         recover(recovered)

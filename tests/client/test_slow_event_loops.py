@@ -40,13 +40,13 @@ async def test_all_calls_of_new_clients_succeed(tmp_path: Path, slow: str) -> No
         addresses = [node.address for node in cluster.nodes]
         async with create_client(addresses, timeout=60) as client:
             for node in cluster.nodes if slow == "all" else [await cluster.leader()]:
-                await client.session().propose(b"%d" % node.process.pid)
+                await client.propose(b"%d" % node.process.pid)
 
         async def call(number: int) -> None:
             async with create_client(addresses, timeout=60) as client:
                 if number % 2:
                     assert await client.read_index() > 0
-                else:  # a session, because the leadership can move to a faster member
-                    assert await client.session().propose(b"n%d" % number) == b"n%d:1" % number
+                else:
+                    assert await client.propose(b"n%d" % number) == b"n%d:1" % number
 
         assert await asyncio.gather(*map(call, range(32)), return_exceptions=True) == [None] * 32

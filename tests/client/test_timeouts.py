@@ -36,14 +36,15 @@ async def seconds_in_error(call: Awaitable[object]) -> set[str]:
 
 
 @simulated()
-async def test_a_session_names_the_timeout_of_its_caller(cluster: SimulatedCluster[Tally]) -> None:
+async def test_a_repeated_proposal_names_the_timeout_of_its_caller(
+    cluster: SimulatedCluster[Tally],
+) -> None:
     async with cluster.client() as client:
-        session = client.session()
-        await session.propose(b"a")
+        await client.propose(b"a")
         for node in cluster.running():
             node.stall()
             asyncio.get_running_loop().call_later(0.3, node.crash)
-        assert await seconds_in_error(session.propose(b"b", timeout=3)) == {"3"}
+        assert await seconds_in_error(client.propose(b"b", timeout=3)) == {"3"}
 
 
 @pytest.mark.slow

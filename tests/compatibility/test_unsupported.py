@@ -64,7 +64,7 @@ async def test_the_advice_for_older_data_works(folder, tmp_path):
     unpack("development", tmp_path, folder)
     config = Config(bootstrap_from_snapshot=tmp_path / "crashed", tick_interval=0.02)
     async with Raft.bootstrap(1, free_address(), MemStorage.create(), Words(), config) as raft:
-        assert await raft.session().propose(b"new") == b"3"
+        assert await raft.propose(b"new") == b"3"
         assert json.loads(await raft.query(b"")) == ["ann", "bob", "new"]
 
 
@@ -90,7 +90,7 @@ async def test_a_client_cannot_make_a_state_look_like_that_of_an_add_on(tmp_path
 
     options = node_options(free_address(), tmp_path)
     async with Raft.open(Register(), **options) as raft:
-        await raft.session().propose(b"raftify records 1\n")
+        await raft.propose(b"raftify records 1\n")
     async with Raft.open(Register(), **options) as raft:
         assert await raft.query(b"") == b"raftify records 1\n"
 

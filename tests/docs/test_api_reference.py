@@ -9,7 +9,7 @@ from scripts.docs_site.tasks import by_task
 
 
 def test_a_member_without_a_task_is_refused() -> None:
-    assert by_task(["session", "propose"])["Write"] == ["propose", "session"]
+    assert by_task(["propose_many", "propose"])["Write"] == ["propose", "propose_many"]
     with pytest.raises(ValueError, match="new_call"):
         by_task(["propose", "new_call"])
 

@@ -129,12 +129,12 @@ async def test_each_caller_gets_the_declared_type(cluster: Cluster, machine: typ
         results = [
             assert_type(await leader.raft.propose(Set("a", "1")), Item | None),
             assert_type(await raft.propose(Set("a", "2")), Item | None),
-            assert_type(await raft.session().propose(Set("a", "3")), Item | None),
+            assert_type(await raft.propose(Set("a", "3")), Item | None),
             *assert_type(
                 await raft.propose_many([Set("a", "4"), Set("a", "5")]), list[Item | None]
             ),
             assert_type(await client.propose(Set("a", "6")), Item | None),
-            assert_type(await client.session().propose(Set("a", "7")), Item | None),
+            assert_type(await client.propose(Set("a", "7")), Item | None),
             *assert_type(await client.propose_many([Set("a", "8")]), list[Item | None]),
             assert_type(await raft.query(Get("a")), Item | None),
         ]
@@ -157,11 +157,11 @@ async def test_the_outcomes_of_many_entries_are_separate(cluster: Cluster) -> No
 @simulated(machine=Store)
 async def test_a_wrong_result_stops_no_node(cluster: Cluster, entry: Wrong | Undeclared) -> None:
     async with cluster.client() as client:
-        for caller in (cluster.nodes[1].raft, cluster.nodes[2].raft, client, client.session()):
+        for caller in (cluster.nodes[1].raft, cluster.nodes[2].raft, client):
             with pytest.raises(ResultLost):
                 await caller.propose(entry)
     await cluster.converge()
-    applied = 4 if isinstance(entry, Wrong) else 0
+    applied = 3 if isinstance(entry, Wrong) else 0
     assert [node.machine.wrong for node in cluster.running()] == [applied] * 3
 
 

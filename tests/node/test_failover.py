@@ -306,7 +306,7 @@ async def lose_leaders(cluster: SimulatedCluster, count: int) -> tuple[list[floa
         await writer.raft.propose(b"before")
         cluster.network.isolate(leader.name)
         began = cluster.now
-        await writer.raft.session().propose(b"after", timeout=30)
+        await writer.raft.propose(b"after", timeout=30)
         downtimes.append(cluster.now - began)
         splits += writer.runtime.state.term > term + 1
         cluster.heal()

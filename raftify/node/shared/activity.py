@@ -26,10 +26,6 @@ class PeerActivity:
         self._last_contact: dict[int, float] = {}
         #: When this node last became leader.
         self.leader_since = 0.0
-        #: The highest feature level that the release of each member supports, from the handshake of
-        #: its current process. The membership does not contain it: it would be wrong while a member
-        #: is down, because it may return with an older release.
-        self.feature_levels: dict[int, int] = {}
         #: The members whose connection has failed since their last handshake.
         self._unreachable: set[int] = set()
         #: The release of each member, unless its connection has failed since its last message.
@@ -59,9 +55,8 @@ class PeerActivity:
         if node_id in self._is_connected:
             self._is_connected[node_id] = False
 
-    def record_handshake(self, node_id: int, feature_level: int) -> None:
+    def record_handshake(self, node_id: int) -> None:
         """Record a member's handshake."""
-        self.feature_levels[node_id] = feature_level
         if not self.is_reachable(node_id):
             # The member may have restarted. If it is still stopping, its next response says so.
             self.stopping.discard(node_id)

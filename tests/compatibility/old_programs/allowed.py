@@ -46,7 +46,13 @@ class Edit:
 
 #: The step for each line of `names.differences`. The failed test prints these lines. A star
 #: stands for any text, for a member that many classes inherit.
-NAMES = {"raftify.*.reason: removed": "Decide by the class of an error instead of its `reason`"}
+NAMES = {
+    "raftify.*.reason: removed": "Decide by the class of an error instead of its `reason`",
+    "raftify.*.session: removed": "Replace `session().propose` by `propose`",
+    "raftify*.Session: removed": "write `Raft` or `RaftServiceClient` instead of `Session`",
+    "raftify.*.raise_feature_level: removed": "Delete the call of `raise_feature_level`",
+    "raftify-cli member raise-feature-level: removed": "Delete the command `raise-feature-level`",
+}
 
 EDITS = [
     Edit(

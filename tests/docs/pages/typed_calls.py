@@ -22,11 +22,9 @@ async def an_entry_selects_the_type_of_its_result(raft: Raft, client: RaftServic
     assert_type(await raft.propose(Undeclared()), bytes)
     assert_type(await raft.propose(b""), bytes)
     assert_type(await raft.propose_many([Get()]), list[str | None])
-    assert_type(await raft.session().propose(Get()), str | None)
     assert_type(await raft.query(Get()), str | None)
     assert_type(await client.propose(Get()), str | None)
     assert_type(await client.propose_many([Get()]), list[str | None])
-    assert_type(await client.session().propose(Get()), str | None)
     assert_type(await client.query(Get(), stale=True), str | None)
 
 
@@ -34,7 +32,7 @@ def the_blocking_api_has_the_same_types(
     raft: blocking.Raft, client: blocking.RaftServiceClient
 ) -> None:
     assert_type(raft.propose(Get()), str | None)
-    assert_type(client.session().propose(Get()), str | None)
+    assert_type(client.propose(Get()), str | None)
     assert_type(client.query(Get()), str | None)
 
 

@@ -102,9 +102,8 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
 
         await expect("sum(raftify_caught_up) == 3")
         async with create_client([*ports], config=client) as cluster:
-            session = cluster.session()
             for number in range(100):
-                await session.propose(b"%d" % number)
+                await cluster.propose(b"%d" % number)
                 await cluster.query(b"")
         await run(
             Path(sys.executable).with_name("raftify-cli"), "backup", ",".join(ports),

@@ -20,11 +20,10 @@ def main(access: str, *addresses: str) -> None:
     )
     path = Path("acknowledged")
     with blocking.create_client(addresses, config=config) as client, path.open("a") as file:
-        session = client.session()
         while not select([sys.stdin], [], [], 0.05)[0]:
             key = uuid4().hex
             with suppress(RaftifyError):
-                session.propose(key.encode())
+                client.propose(key.encode())
                 print(key, file=file, flush=True)
         lost = set(path.read_text().split()) - set(client.query(b"").decode().split())
         assert not lost, f"{len(lost)} acknowledged writes are lost"

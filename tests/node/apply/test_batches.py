@@ -147,15 +147,15 @@ async def test_many_entries_share_a_commit_and_their_results_wait_for_it(
 ) -> None:
     node = await start(cluster, machine)
     database = node.machine.database
-    session = node.raft.session()
+    raft = node.raft
 
     async def add() -> None:
-        total = await session.propose(Add(1))
+        total = await raft.propose(Add(1))
         assert database.total >= total
 
     async def reject() -> None:
         with pytest.raises(RejectEntry):
-            await session.propose(REJECTED)
+            await raft.propose(REJECTED)
 
     await asyncio.gather(*(call() for call in [add, reject] * 100))
     assert database.total == 100
@@ -220,13 +220,13 @@ def crash_after_commit_of(total: int, node: Node) -> None:
 
 
 @scenario
-async def test_a_session_gets_its_result_from_the_next_leader_after_a_crash_behind_the_commit(
+async def test_a_caller_gets_its_result_from_the_next_leader_after_a_crash_behind_the_commit(
     cluster: Cluster, machine: type[Sum]
 ) -> None:
     leader = await start(cluster, machine, size=3)
     crash_after_commit_of(5, leader)
     async with cluster.client() as client:
-        assert await client.session().propose(Add(5)) == 5
+        assert await client.propose(Add(5)) == 5
     assert not leader.running
 
     start_again(leader)
@@ -241,15 +241,14 @@ async def test_a_single_node_does_not_repeat_a_request_after_a_crash_behind_the_
     node = await start(cluster, machine)
     crash_after_commit_of(5, node)
     async with cluster.client() as client:
-        session = client.session()
-        request = asyncio.ensure_future(session.propose(Add(5)))
+        request = asyncio.ensure_future(client.propose(Add(5)))
         await node.ended()
         start_again(node)
 
         # The database has the effect, but the result was only in the memory of the node.
         with pytest.raises(ResultLost):
             await request
-        assert await session.propose(Add(1)) == 6
+        assert await client.propose(Add(1)) == 6
 
 
 @scenario

@@ -66,12 +66,12 @@ async def test_a_good_call_does_not_wait_for_a_long_undo(cluster, caller):
     await asyncio.sleep(2)
     leader = await cluster.leader()
     target = cluster.client() if caller == "client" else (await follower(cluster)).raft
-    session, bad_session = target.session(), cluster.client().session()
-    await asyncio.gather(session.propose(b"0"), bad_session.propose(b"0"))
-    bad = asyncio.create_task(bad_session.propose(b"bad", timeout=60))
+    bad_client = cluster.client()
+    await asyncio.gather(target.propose(b"0"), bad_client.propose(b"0"))
+    bad = asyncio.create_task(bad_client.propose(b"bad", timeout=60))
     waits = []
     while not bad.done():
-        waits.append(await seconds_of(cluster, session.propose(b"0", timeout=60)))
+        waits.append(await seconds_of(cluster, target.propose(b"0", timeout=60)))
         await asyncio.sleep(0.03)
     with pytest.raises(ApplyFailed):
         await bad
@@ -116,11 +116,12 @@ async def test_the_time_in_apply_limits_the_replay_of_an_undo(cluster):
 @pytest.mark.slow
 @simulated(machine=Sleeper)
 async def test_steady_bad_calls_move_the_leadership_ever_more_rarely(cluster):
-    session, moves = cluster.client().session(), [cluster.now]
+    client = cluster.client()
+    moves = [cluster.now]
     term = term_of(cluster)
     while cluster.now < 250:
         with suppress(ApplyFailed):
-            await session.propose(b"bad", timeout=60)
+            await client.propose(b"bad", timeout=60)
         await asyncio.sleep(2)
         if term_of(cluster) > term:
             term = term_of(cluster)
@@ -156,8 +157,8 @@ async def test_each_further_leader_gets_twice_the_time_for_a_migration(
         node.start()
         await cluster.until(lambda node=node: node.runtime.state.leader_id)
     term = term_of(cluster)
-    session = cluster.client().session()
-    assert await session.propose(b"0", timeout=20 * seconds) == b"1"
+    client = cluster.client()
+    assert await client.propose(b"0", timeout=20 * seconds) == b"1"
     assert (await cluster.leader()).machine.cluster_version == (1 if is_broken else 2)
     assert term_of(cluster) - term <= elections + 3 * is_broken  # each leader tries it once
 
@@ -169,8 +170,8 @@ async def test_a_planned_hand_over_waits_until_a_follower_has_a_slow_entry(clust
     await leader.raft.propose(b"0")
     await leader.raft.admin.make_snapshot(timeout=60)
     await leader.raft.admin.transfer_leader(leader.id)
-    session = cluster.client().session()
-    await session.propose(b"4", timeout=60)
+    client = cluster.client()
+    await client.propose(b"4", timeout=60)
     step = {
         "stop": leader.stop,
         "transfer": lambda: leader.raft.admin.transfer_leader(timeout=30),
@@ -179,7 +180,7 @@ async def test_a_planned_hand_over_waits_until_a_follower_has_a_slow_entry(clust
     leaving = asyncio.create_task(step[reason]())
     waits = []
     while not leaving.done():
-        waits.append(await seconds_of(cluster, session.propose(b"0", timeout=60)))
+        waits.append(await seconds_of(cluster, client.propose(b"0", timeout=60)))
         await asyncio.sleep(0.05)
     await leaving
     assert not leader.leads

@@ -29,8 +29,7 @@ async def test_a_rolling_release_and_a_rollback(tmp_path: Path) -> None:
         nodes = await asyncio.gather(*(cluster.add(*arguments, address=a) for a in addresses))
         ids = [node.node_id for node in nodes]
         async with create_client(addresses, timeout=30) as client:
-            session = client.session()
-            await session.propose(b"ann 50")
+            await client.propose(b"ann 50")
             for release in (NEW, OLD):
                 for node in nodes:
                     assert await node.ask("query") == "ann"
@@ -42,7 +41,7 @@ async def test_a_rolling_release_and_a_rollback(tmp_path: Path) -> None:
             first = nodes[0]
             await first.quit()
             await start(first, NEW)
-            await session.propose(b"bob 50")
+            await client.propose(b"bob 50")
             async with create_client(first.address) as one, asyncio.timeout(30):
                 while not (await one.admin.inspect()).is_diverged:  # noqa: ASYNC110 - no event
                     await asyncio.sleep(0.05)

@@ -50,7 +50,7 @@ def test_a_task_that_raises_is_reported_and_started_again():
     simulate(scenario, machine=with_tasks(send_reports))
 
 
-@pytest.mark.parametrize("method", ["propose", "propose_many", "session"])
+@pytest.mark.parametrize("method", ["propose", "propose_many"])
 def test_the_raft_of_a_deposed_task_writes_nothing(method):
     given = []
 
@@ -60,7 +60,7 @@ def test_the_raft_of_a_deposed_task_writes_nothing(method):
     def write(raft, data):
         if method == "propose_many":
             return raft.propose_many([data])
-        return (raft.session() if method == "session" else raft).propose(data)
+        return raft.propose(data)
 
     async def scenario(cluster):
         await cluster.start(3, first_leader=1)

@@ -96,7 +96,6 @@ def good_requests(target: Target) -> Iterator[Request]:
     yield "ChangeConfig", change((REMOVE, target.other_members()[0]))
     yield "BlockMachines", pb.BlockMachinesRequest(machines=pb.MachineNames(names=["a"]))
     yield "LeaveJoint", pb.Empty()
-    yield "RaiseFeatureLevel", pb.Empty()
     moved = pb.Peer(node_id=target.other_members()[0], address="10.0.0.1:1")
     yield "SetPeers", pb.SetPeersRequest(peers=[moved], timeout_ms=_TIMEOUT_MS)
     yield "TransferLeader", pb.TransferLeaderRequest(timeout_ms=_TIMEOUT_MS)

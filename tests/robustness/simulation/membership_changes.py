@@ -80,7 +80,7 @@ class MembershipNemesis(Actor):
             *[("lose disk", self._lose_disk)] * 6,
             ("remove without quorum", self._remove_without_quorum),
             ("change address while down", self._change_address_while_down),
-            ("raise feature level", self._raise_feature_level),
+            ("wait for the voters", self._wait_for_voters),
         ])  # fmt: skip
 
     async def _execute(self, name: str, change: Change) -> None:
@@ -366,9 +366,10 @@ class MembershipNemesis(Actor):
         async with self._connect() as changes:
             await changes.admin.leave_joint(timeout=_TIMEOUT)
 
-    async def _raise_feature_level(self) -> None:
+    async def _wait_for_voters(self) -> None:
         async with self._connect() as changes:
-            await changes.admin.raise_feature_level(timeout=_TIMEOUT)
+            for node_id in self._voters():
+                await changes.admin.wait_for_member(node_id, timeout=_TIMEOUT)
 
     async def _change_address_while_down(self) -> None:
         self._check_capacity(1)

@@ -32,8 +32,6 @@ EXCEPTIONS = {
     (Raft, "request_id"): "it uses gRPC; SimulatedCluster.ticket sends the same request",
     (Raft, "lifespan"): "it ends the process after a failure",
     (Raft, "state_machine"): "`read` passes the same object to its function",
-    (Raft, "session"): "it only gives `propose` another name",
-    (RaftServiceClient, "session"): "it only gives `propose` another name",
     (Raft, "wait_for_version"): "it is a `wait_for` with a fixed function",
     (RaftServiceClient, "wait_for_version"): "the run has only one version",
     (RaftServiceClient, "get_peers"): "it returns the peers of `get_cluster_view`",

@@ -41,7 +41,7 @@ def failed_index(node: Node) -> int:
 async def apply_a_bad_call(site: Site) -> None:
     """Make a call that only some members can apply, and assert that it has a result."""
     async with site.cluster.client(timeout=60) as client:
-        assert await site.write(Book, amount=5, prefix="bad", caller=client.session())
+        assert await site.write(Book, amount=5, prefix="bad", caller=client)
     assert [*site.results.values()][-1] is not None
 
 

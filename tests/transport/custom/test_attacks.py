@@ -163,10 +163,10 @@ async def test_a_replay_repeats_no_write() -> None:
     async with cluster_of(1) as cluster, cluster.client() as client:
         eavesdropper = Eavesdropper(cluster)
         await client.propose(b"plain")
-        await client.session().propose(b"in a session")
+        await client.propose(b"second")
         for request, _ in eavesdropper.seen:
             await cluster.nodes[1].handle(request)
-        assert await cluster.counts() == {"plain": 1, "in a session": 1}
+        assert await cluster.counts() == {"plain": 1, "second": 1}
 
 
 @pytest.mark.parametrize("is_eager", [False, True] if sys.version_info >= (3, 12) else [False])
