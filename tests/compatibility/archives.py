@@ -2,7 +2,8 @@
 
 early-format-1  written by commit 54fb413d; see scripts/generate/release_data.py
 format-1        the same for commit 156cbd9c, which is release 0.3.0
-format-2        the same for raftify 0.4.0
+format-2        the same for commit 618bac5d; commit 8635ec50, which is release 0.4.0, writes the
+                same format
 0.3.0           one small node with its report; see test_old_node.py
 development     still earlier commits, and removed add-ons; see test_unsupported.py
 """

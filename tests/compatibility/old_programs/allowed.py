@@ -47,7 +47,6 @@ class Edit:
 #: The step for each line of `names.differences`. The failed test prints these lines. A star
 #: stands for any text, for a member that many classes inherit.
 NAMES = {
-    "raftify.*.reason: removed": "Decide by the class of an error instead of its `reason`",
     "raftify.*.session: removed": "Replace `session().propose` by `propose`",
     "raftify*.Session: removed": "write `Raft` or `RaftServiceClient` instead of `Session`",
     "raftify.*.raise_feature_level: removed": "Delete the call of `raise_feature_level`",
@@ -57,20 +56,18 @@ NAMES = {
 EDITS = [
     Edit(
         "docs/installation.md",
-        old="raftify-cli 0.3.0",
-        new="raftify-cli 0.4.0",
-        step="Install 0.4 and your adapted program on all machines",
+        old="raftify-cli 0.4.0",
+        new="raftify-cli 0.5.0",
+        step="Install 0.5",
     ),
+]
+
+#: The edits of command lines that test_names.py parses, and that no page runs.
+COMMAND_EDITS = [
     Edit(
-        "docs/state-machines/testing.md",
-        old="19 passed",
-        new="21 passed",
-        step="The suite has two more tests.",
-    ),
-    Edit(
-        "docs/programs/other-languages.md",
-        old="bytes(5_000_000)",
-        new="bytes(7_000_000)",
-        step="To keep the old limit, set `max_proposal_bytes` to 4 MiB.",
+        "docs/reference/compatibility.md",
+        old=" and `raftify-cli member raise-feature-level`",
+        new="",
+        step="Delete the command `raise-feature-level`",
     ),
 ]

@@ -7,7 +7,7 @@ import hashlib
 import pytest
 
 from examples.support.children import TOP
-from tests.compatibility.old_programs.allowed import EDITS, NAMES, Edit
+from tests.compatibility.old_programs.allowed import COMMAND_EDITS, EDITS, NAMES, Edit
 from tests.compatibility.old_programs.release import ARCHIVE, SHA256, VERSION, write_checkout
 
 
@@ -24,7 +24,7 @@ def test_the_archive_is_unchanged():
 
 
 def test_the_changelog_has_each_step():
-    steps = [*NAMES.values(), *(edit.step for edit in EDITS)]
+    steps = [*NAMES.values(), *(edit.step for edit in EDITS + COMMAND_EDITS)]
     assert not missing_steps(steps, (TOP / "CHANGELOG.md").read_text(encoding="utf-8"))
 
 
@@ -35,8 +35,8 @@ def test_only_a_newer_section_of_the_changelog_counts():
 
 
 def test_each_edit_changes_one_place(tmp_path):
-    write_checkout(tmp_path, EDITS)
-    assert all(edit.new != edit.old for edit in EDITS)
+    write_checkout(tmp_path, EDITS + COMMAND_EDITS)
+    assert all(edit.new != edit.old for edit in EDITS + COMMAND_EDITS)
 
 
 @pytest.mark.parametrize("text", ["b", "a a"])

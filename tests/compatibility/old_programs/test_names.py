@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import pytest
 
 from tests.compatibility.old_programs import names
-from tests.compatibility.old_programs.allowed import EDITS, NAMES
+from tests.compatibility.old_programs.allowed import COMMAND_EDITS, EDITS, NAMES
 from tests.compatibility.old_programs.release import documented_names, write_checkout
 from tests.docs import quotations
 
@@ -28,12 +28,27 @@ def test_the_differences_are_the_allowed_ones():
     assert all(allowed.values()), "an entry of allowed.py is stale"
 
 
-def test_the_command_lines_of_all_pages_are_valid(tmp_path, monkeypatch, capsys):
-    """This includes the runbooks and the `sh` blocks, which test_pages.py does not run."""
-    write_checkout(tmp_path, EDITS)
+@pytest.fixture
+def check_command_lines(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(quotations, "TOP", tmp_path)
     monkeypatch.setenv("RAFTIFY_ADDRESS", "127.0.0.1:7171")  # the parser does not connect
-    assert len(quotations.check_command_lines(tmp_path.glob("docs/**/*.md"), capsys)) > 100
+
+    def check(pages, edits):
+        write_checkout(tmp_path, edits)
+        return quotations.check_command_lines(tmp_path.glob(pages), capsys)
+
+    return check
+
+
+def test_the_command_lines_of_all_pages_are_valid(check_command_lines):
+    """This includes the runbooks and the `sh` blocks, which test_pages.py does not run."""
+    assert len(check_command_lines("docs/**/*.md", EDITS + COMMAND_EDITS)) > 100
+
+
+@pytest.mark.parametrize("edit", COMMAND_EDITS, ids=lambda edit: edit.file)
+def test_no_edit_of_a_command_line_is_stale(edit, check_command_lines):
+    with pytest.raises(AssertionError, match=edit.file):
+        check_command_lines(edit.file, [other for other in COMMAND_EDITS if other is not edit])
 
 
 def compare(old, new):

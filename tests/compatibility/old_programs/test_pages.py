@@ -34,6 +34,7 @@ EXPENSIVE = {
     "docs/state-machines/testing.md",
     "runs/cluster-scripts.md",
     "runs/demo.md",
+    "runs/readme-further.md",
     "runs/rocksdb.md",
     "runs/sqlite-counters.md",
 }
