@@ -23,15 +23,25 @@ PAGES = [
     ),
     *sorted(f"runs/{page.name}" for page in RUNS.glob("*.md")),
 ]
-#: CI leaves these to the release check, because each takes several seconds of processor time.
+#: CI leaves these to the release check, because together they take minutes.
 EXPENSIVE = {
     "docs/explanation/performance.md",
     "docs/operations/backup.md",
     "docs/operations/monitoring.md",
     "docs/operations/security.md",
+    "docs/programs/fastapi.md",
     "docs/programs/other-languages.md",
+    "docs/reference/errors.md",
+    "docs/state-machines/bugs.md",
+    "docs/state-machines/calls.md",
+    "docs/state-machines/checks.md",
+    "docs/state-machines/entries.md",
     "docs/state-machines/extending.md",
+    "docs/state-machines/lost-disk.md",
+    "docs/state-machines/recipes.md",
+    "docs/state-machines/sqlalchemy.md",
     "docs/state-machines/testing.md",
+    "docs/state-machines/time.md",
     "runs/cluster-scripts.md",
     "runs/demo.md",
     "runs/readme-further.md",
