@@ -16,6 +16,7 @@ from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.simulation import simulated, stop_all, tally
 
@@ -104,7 +105,7 @@ async def cluster_without_leader(first: SimulatedCluster[Tally]) -> SimulatedClu
     await second.wait_applied()
     for node in second.running()[1:]:
         node.crash()
-    await second.until(lambda: second.nodes[1].runtime.state.leader_id == 0)
+    await second.until(lambda: inside(second.nodes[1]).leader_id == 0)
     return second
 
 
@@ -243,7 +244,7 @@ async def test_a_joining_node_does_not_hide_a_second_restore(
         recover(node, 1.8e9 + 1)
         node.start()
         leader = await cluster.leader()
-        view = await leader.runtime.api.get_peers(timeout=1)
+        view = await inside(leader).api.get_peers(timeout=1)
         view = replace(view, node_id=4, membership=Membership())
         remote = client._endpoints.node(joining.address)
         with patch.object(remote, "get_peers", AsyncMock(return_value=view)):

@@ -19,6 +19,7 @@ from raftify.errors import (
     StorageError,
     is_retryable,
 )
+from raftify.node.shared.loop_queue import ReadyLoopQueue
 from raftify.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
 from raftify.testing.simulation import SimulatedCluster
 from raftify.transport.connection.rpc_errors import error_of_call
@@ -29,6 +30,7 @@ from raftify.transport.protocol.handshake import (
     read_handshake,
 )
 from tests.node.rejections import service_of
+from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated
 
 OWN = Handshake("c", 1, 2)
@@ -39,13 +41,13 @@ UNKNOWN_COMMAND = b"\xc0\x3e\x01"
 @simulated()
 async def test_nodes_stop_at_an_entry_of_a_newer_release(cluster: SimulatedCluster) -> None:
     """If a node ignored the entry, its membership would differ from that of newer nodes."""
-    context = (await cluster.leader()).runtime.context
+    queue = inside(await cluster.leader()).part(ReadyLoopQueue)
     entry = Entry(context=UNKNOWN_COMMAND)
 
     def propose(raw: RawNode) -> None:
         raw.propose_batch([entry])
 
-    context.queue.put_call(propose)
+    queue.put_call(propose)
     await asyncio.sleep(10)  # the followers first need a new leader that commits the entry
     for node in list(cluster.nodes.values())[:2]:
         assert not node.running

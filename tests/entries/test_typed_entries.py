@@ -26,7 +26,9 @@ from raftify import (
     RejectEntry,
 )
 from raftify.errors import ResultLost, UnsupportedCommand
+from raftify.node.shared.call_records import CallRecords
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.simulation import simulated
@@ -185,7 +187,7 @@ async def test_an_invalid_query_is_no_fault_of_the_program(cluster: Cluster) -> 
     node = cluster.nodes[1]
     with pytest.raises(QueryFailed):
         await node.raft.query(b"no query")
-    assert not list(node.runtime.call_records.take_faults())
+    assert not list(inside(node).part(CallRecords).take_faults())
 
 
 @dataclass

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from raftify.testing.simulation import SimulatedCluster
+from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.old_sessions import append_old_entries, open_old_session, request
 from tests.support.simulation import follower, simulated, tally
@@ -53,4 +54,4 @@ async def test_the_repetition_of_a_failed_entry_is_skipped(cluster: SimulatedClu
     await append_old_entries(leader, poison, poison, request(session, 1))
     await cluster.until(lambda: all(tally(node).counts == {"a": 1} for node in cluster.running()))
     for node in cluster.running():
-        assert len(node.runtime.state.condition.rejected) == 1
+        assert len(inside(node).state.condition.rejected) == 1

@@ -41,8 +41,10 @@ from raftify.monitoring import export_metrics, serve_http
 from raftify.monitoring.diagnosis import derive_status
 from raftify.monitoring.poller import ClusterPoller
 from raftify.transport.connection.authority import Authority
+from raftify.transport.latency import Latencies
 from tests.support import certificates
 from tests.support.http import CHUNKED, get, read_until_closed, until
+from tests.support.inspection import inside
 from tests.support.ports import free_address
 from tests.support.reports import report
 
@@ -226,7 +228,7 @@ async def test_several_nodes_share_a_registry_that_any_thread_scrapes(tmp_path: 
         with ThreadPoolExecutor() as pool:  # `result` blocks the event loop
             assert pool.submit(values, "running").result() == [0, 0]
     assert not [*registry.collect()]
-    assert not any(node._node.context.latencies.exporters for node in nodes.values())
+    assert not any(inside(node).part(Latencies).exporters for node in nodes.values())
 
 
 @pytest.mark.slow
@@ -284,7 +286,7 @@ async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyP
 async def test_a_new_node_reports_what_it_waits_for(tmp_path: Path) -> None:
     cluster = address, missing = [free_address(), free_address()]
     async with Raft.open(Counter(), address=address, cluster=cluster, data_dir=tmp_path) as node:
-        state = node._node.state
+        state = inside(node).state
         while not state.start.waiting_for:
             with suppress(DeadlineExceeded):
                 await node.ready(timeout=0.1)

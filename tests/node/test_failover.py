@@ -14,6 +14,7 @@ import pytest
 from raftify import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.simulation import reset_connections, simulated, start_proposal
 
 Schedule = Callable[[SimulatedCluster, SimulatedNode], Awaitable[None]]
@@ -27,7 +28,7 @@ def followers(cluster: SimulatedCluster) -> list[SimulatedNode]:
 
 
 def highest_term(cluster: SimulatedCluster) -> int:
-    return max(node.runtime.state.term for node in cluster.running())
+    return max(inside(node).term for node in cluster.running())
 
 
 async def settled_leader(cluster: SimulatedCluster) -> SimulatedNode:
@@ -51,7 +52,7 @@ async def check_fast_election(cluster: SimulatedCluster, schedule: Schedule) -> 
     await (await cluster.leader()).raft.propose(b"after the election")
     assert cluster.now - began < SOON
     terms = highest_term(cluster) - term
-    assert terms <= (1 if len(leader.runtime.state.membership.conf_state.voters) <= 3 else 2)
+    assert terms <= (1 if len(inside(leader).voters) <= 3 else 2)
     return terms
 
 
@@ -172,7 +173,7 @@ async def test_a_hindered_survivor_only_votes(cluster: SimulatedCluster, hindran
     """Node 2 would otherwise win, because it has the lower id."""
 
     async def schedule(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
-        state = cluster.nodes[2].runtime.state
+        state = inside(cluster.nodes[2]).state
         state.stop.is_quitting = hindrance == "is quitting"
         state.runtime_config.elect = hindrance != "must not campaign"
         leader.crash()
@@ -308,7 +309,7 @@ async def lose_leaders(cluster: SimulatedCluster, count: int) -> tuple[list[floa
         began = cluster.now
         await writer.raft.propose(b"after", timeout=30)
         downtimes.append(cluster.now - began)
-        splits += writer.runtime.state.term > term + 1
+        splits += inside(writer).term > term + 1
         cluster.heal()
     return downtimes, splits
 
@@ -332,9 +333,9 @@ def test_the_best_follower_wins_although_its_first_request_has_met_a_lease(advan
             node.resume()
         await asyncio.sleep(cluster.random.uniform(0.5, 0.6))
         if advantage == "priority":
-            best.runtime.context.raw.raft.priority = 5
+            inside(best).raw.raft.priority = 5
         elif advantage == "health":
-            other.runtime.state.condition.begin_pause("is paused", "Wait")
+            inside(other).state.condition.begin_pause("is paused", "Wait")
         else:
             cluster.network.cut(leader.name, other.name)
             await leader.raft.propose(b"only on one follower")
@@ -360,4 +361,4 @@ async def test_the_narrow_range_of_timeouts_rarely_splits_distant_voters(
 
 @simulated(1, raft_config=RaftConfig(max_election_tick=30))
 async def test_a_range_of_the_user_stays(cluster: SimulatedCluster) -> None:
-    assert (await cluster.leader()).runtime.context.raw.raft.max_election_timeout == 30
+    assert inside(await cluster.leader()).raw.raft.max_election_timeout == 30

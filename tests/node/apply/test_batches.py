@@ -20,6 +20,7 @@ from raftify import (
 )
 from raftify.errors import ApplyFailed, ResultLost, StorageError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.inspection import inside
 from tests.support.simulation import has_paused, simulated, start_with
 
 
@@ -264,7 +265,7 @@ async def test_a_pause_commits_the_earlier_entries_but_not_the_index_of_the_unre
         start_again(old, entry_type=Add)
         await cluster.until(lambda: has_paused(old))
         assert old.machine.database.total == 3
-        assert old.machine.database.index == old.runtime.state.applied
+        assert old.machine.database.index == inside(old).applied
         old.crash()
 
     start_again(old)

@@ -7,6 +7,7 @@ from itertools import pairwise
 import pytest
 
 from raftify import AbstractStateMachine, ApplyFailed
+from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated
 
 
@@ -54,7 +55,7 @@ async def seconds_of(cluster, call):
 
 
 def term_of(cluster):
-    return max(node.runtime.state.term for node in cluster.running())
+    return max(inside(node).term for node in cluster.running())
 
 
 @pytest.mark.parametrize("caller", ["client", "follower"])
@@ -97,7 +98,7 @@ async def test_no_hand_over_before_an_undo_goes_to_a_follower_that_differs(clust
         await node.raft.admin.make_snapshot(timeout=60)
     await leader.raft.admin.transfer_leader(leader.id)
     await asyncio.sleep(8)
-    assert sum(node.runtime.state.is_diverged for node in followers) == differing
+    assert sum(inside(node).state.is_diverged for node in followers) == differing
     with pytest.raises(ApplyFailed):
         await leader.raft.propose(b"bad", timeout=60)
     assert await cluster.leader() is (leader if differing == 2 else followers[1])
@@ -155,7 +156,7 @@ async def test_each_further_leader_gets_twice_the_time_for_a_migration(
     for node in cluster.running():
         await node.stop()
         node.start()
-        await cluster.until(lambda node=node: node.runtime.state.leader_id)
+        await cluster.until(lambda node=node: inside(node).leader_id)
     term = term_of(cluster)
     client = cluster.client()
     assert await client.propose(b"0", timeout=20 * seconds) == b"1"

@@ -23,6 +23,7 @@ from raftify.testing.fault_injection.runner import RECOVERY_TIMEOUT
 from raftify.testing.simulation.node import STOP, SimulatedNode
 from tests.robustness.simulation.checkers import RemovalChecker
 from tests.robustness.simulation.disk_loss import damage_disk, find_removable_node, replace_machine
+from tests.support.inspection import inside
 
 #: Limits for the size of the cluster.
 MAX_VOTERS, MAX_MACHINES = 7, 10
@@ -130,7 +131,7 @@ class MembershipNemesis(Actor):
             yield client
 
     def _membership(self) -> Membership:
-        return self._node().runtime.state.membership
+        return inside(self._node()).membership
 
     def _voters(self) -> list[int]:
         return [i for i in self._membership().conf_state.voters if i in self.context.cluster.nodes]
@@ -267,7 +268,7 @@ class MembershipNemesis(Actor):
         if leader is None:
             return
         await leader.raft.read_index(timeout=_TIMEOUT)
-        remaining = ids & leader.runtime.state.membership.member_ids()
+        remaining = ids & inside(leader).membership.member_ids()
         if remaining:
             self.context.fail(f"the removal of {remaining} was confirmed, but {leader} has them")
 
@@ -421,7 +422,7 @@ class MembershipNemesis(Actor):
     async def _complete_one(self) -> bool:
         """Return True if nothing is left to do."""
         context, leader = self.context, await self.context.cluster.leader()
-        conf_state = leader.runtime.state.membership.conf_state
+        conf_state = inside(leader).membership.conf_state
         if conf_state.auto_leave:
             # The leader must leave this joint configuration automatically.
             await asyncio.sleep(0.5)
@@ -544,7 +545,7 @@ async def change_address_while_down(context: RunContext, random: Random) -> None
         raise NotPossible("there are too few voters, or the address of a node is not known")
     node = random.choice(others)
     machine = context.machine_of(node)
-    if machine.reserved or not node.runtime.state.membership.is_member(node.id):
+    if machine.reserved or not inside(node).membership.is_member(node.id):
         raise NotPossible(f"{node} cannot be stopped now")
     machine.reserved = True
     node.crash()
@@ -572,6 +573,6 @@ def _other_voters(context: RunContext, leader: SimulatedNode | None) -> list[Sim
     """Return the running voters except `leader`."""
     if leader is None:
         return []
-    voters = leader.runtime.state.membership.conf_state.voters
+    voters = inside(leader).voters
     nodes = [context.cluster.nodes[i] for i in voters if i in context.cluster.nodes]
     return [node for node in nodes if node is not leader and node.running]

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.inspection import inside
 from tests.support.releases.ledger import Book
 from tests.support.releases.site import STYLES, Node, Site
 
@@ -35,7 +36,7 @@ async def fail(site: Site, caller: Any = None) -> None:
 
 
 def failed_index(node: Node) -> int:
-    return min(node.runtime.state.condition.approvals.failures, default=0)
+    return min(inside(node).state.condition.approvals.failures, default=0)
 
 
 async def apply_a_bad_call(site: Site) -> None:
@@ -48,7 +49,7 @@ async def apply_a_bad_call(site: Site) -> None:
 async def paused_leader(site: Site) -> Node:
     def find() -> list[Node]:
         leaders = (node for node in site.cluster.running() if node.leads)
-        return [node for node in leaders if "may have applied it" in node.runtime.state.pause]
+        return [node for node in leaders if "may have applied it" in inside(node).pause]
 
     with suppress(TimeoutError):
         await site.cluster.until(lambda: bool(find()))

@@ -35,6 +35,7 @@ from raftify.transport.interface import Handshake
 from raftify.transport.protocol.handshake import peer_metadata
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import pack_batch
+from tests.support.inspection import inside
 from tests.transport.custom.cluster import SECRET, Cluster, Echo, cluster_of, step_of
 
 pytestmark = pytest.mark.real
@@ -174,7 +175,7 @@ async def test_the_secret_alone_does_not_make_a_member(is_eager: bool) -> None:
     if is_eager:  # the node then refuses the call inside `create_task`
         asyncio.get_running_loop().set_task_factory(vars(asyncio)["eager_task_factory"])
     async with cluster_of(2) as cluster:
-        state = cluster.nodes[1]._node.state
+        state = inside(cluster.nodes[1]).state
         term = state.term
         claim = Handshake(state.identity.cluster_id, 2, 1, cluster_uid=state.cluster_uid)
         network = SignedNetwork(cluster.network("outsider"), Config(secret=SECRET), Random())
@@ -208,7 +209,7 @@ async def test_a_node_refuses_the_recorded_raft_messages_of_an_earlier_call() ->
         follower = await cluster.add()
         await follower.propose(b"entry")
         await cluster.nodes[1].quit(handover=False)
-        receiver: Any = follower._node.context.transport
+        receiver: Any = inside(follower).transport
         await settle(*(task for _, task in receiver._server._calls.values()))
         call_id = [s.call_id for s in map(step_of, recorded) if s.method == "Messages"][-1]
         first, second, *_ = (each for each in recorded if step_of(each).call_id == call_id)
