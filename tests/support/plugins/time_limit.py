@@ -24,6 +24,9 @@ For example, a test waits for an event that never comes, and its limit is 60 s:
 
 pytest also runs code of the tests outside of these phases: it imports the files, and calls `repr`
 for the report of a failure. Step 3 limits that code to `OUTSIDE_SECONDS`.
+
+Each new time for step 3 starts a thread, which takes longer than most tests. So quick tests that
+follow each other share one.
 """
 
 from __future__ import annotations
@@ -58,6 +61,8 @@ _LIMIT = pytest.StashKey[float]()
 _FAILURE = pytest.StashKey[str]()
 #: A descriptor of the real standard error, which pytest redirects during a test.
 _STDERR = pytest.StashKey[int]()
+#: The time at which `faulthandler` ends the process, or 0.
+_EXIT_TIME = pytest.StashKey[float]()
 
 
 class TimeLimitExceeded(SystemExit):
@@ -80,7 +85,6 @@ class Timer:
 
     def stop(self) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        faulthandler.cancel_dump_traceback_later()
 
     def _check_after(self, seconds: float) -> None:
         signal.setitimer(signal.ITIMER_REAL, seconds, REPEAT_SECONDS)
@@ -89,6 +93,7 @@ class Timer:
     def _on_alarm(self, _signal: int, _frame: FrameType | None) -> None:
         if is_debugging():
             self.stop()
+            _cancel_exit(self._item.config)
             return
         if _FAILURE not in self._item.stash:
             real = monotonic() - self._started
@@ -105,7 +110,16 @@ class Timer:
 
 
 def _exit_after(config: pytest.Config, seconds: float) -> None:
-    faulthandler.dump_traceback_later(seconds, exit=True, file=config.stash[_STDERR])
+    """End the process after `seconds`, or up to a second earlier."""
+    wanted = monotonic() + seconds
+    if not wanted - 1 < config.stash.get(_EXIT_TIME, 0.0) <= wanted:
+        config.stash[_EXIT_TIME] = wanted
+        faulthandler.dump_traceback_later(seconds, exit=True, file=config.stash[_STDERR])
+
+
+def _cancel_exit(config: pytest.Config) -> None:
+    config.stash[_EXIT_TIME] = 0.0
+    faulthandler.cancel_dump_traceback_later()
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -137,7 +151,7 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     A worker of xdist gets no limit. It waits for the other workers, and then xdist ends it.
     """
     if hasattr(config, "workerinput"):
-        faulthandler.cancel_dump_traceback_later()
+        _cancel_exit(config)
     else:
         _exit_after(config, EXIT_SECONDS)
 
@@ -152,15 +166,17 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> bool | No
 
 def _limit_phase(item: pytest.Item) -> Generator[None, Any, Any]:
     if _LIMIT not in item.stash:
-        faulthandler.cancel_dump_traceback_later()
+        _cancel_exit(item.config)
         return (yield)
     timer = Timer(item)
     timer.start()
     try:
         return (yield)
+    except BaseException:
+        _exit_after(item.config, OUTSIDE_SECONDS)  # for the report
+        raise
     finally:
         timer.stop()
-        _exit_after(item.config, OUTSIDE_SECONDS)
         if failure := item.stash.get(_FAILURE, ""):
             del item.stash[_FAILURE]
             # Any other error of this phase can be a result of the interruption.
