@@ -44,16 +44,15 @@ demo: $(VENV)/.package ## run three nodes, kill the leader under load, and check
 setup: $(VENV)/.test ## install the packages for the examples and the fast tests
 
 # These tests wait less, and each worker needs time to collect them.
-test: WORKERS = 3
+test: WORKERS = 2
 test: $(VENV)/.test ## run the fast tests
 	$(PYTEST) $(ARGS)
 
-# `testpaths` in pyproject.toml has only the files of `make test`.
 test-slow: $(VENV)/.integration ## run the slow tests, and those with other libraries
-	$(PYTEST) -o testpaths=tests -m "slow and not release" $(ARGS)
+	$(PYTEST) -m "slow and not release" $(ARGS)
 
 test-all: $(VENV)/.integration ## run the fast and the slow tests
-	$(PYTEST) -o testpaths=tests -m "not release" $(ARGS)
+	$(PYTEST) -m "not release" $(ARGS)
 
 lint: $(VENV)/.lint ## check format, style, imports and types
 	$(BIN)/ruff format --check .
@@ -100,7 +99,7 @@ chaos: $(VENV)/.integration ## inject faults into real processes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(ARGS)
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(IN_SQLITE) $(ARGS)
 
-mutants: $(VENV)/.integration ## check that the tests and seeds find each deliberate fault
+mutants: $(VENV)/.integration ## check that the tests and seeds find each deliberate fault; also ARGS=--fast
 	$(RUN) scripts.mutation.run $(ARGS)
 
 fuzz: $(VENV)/.fuzz ## fuzz the decoders
@@ -130,7 +129,7 @@ check-versions: build/oldest/.test build/newest/.test ## `test` with other versi
 
 # One test at a time, because another one would delay its processes.
 check-tests: $(VENV)/.release ## the `release` tests
-	$(RUN) pytest -o testpaths=tests -m release $(ARGS)
+	$(RUN) pytest -m release --ignore tests/external $(ARGS)
 
 check-operations: $(VENV)/.release ## the runbooks, the console and the files in deploy/
 	$(RUN) pytest tests/external/operations -m release --timeout 600 $(ARGS)

@@ -113,6 +113,7 @@ async def test_methods_of_raft(which: int) -> None:
         assert set(raft.state_machine().counts) == {"later"}
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_methods_of_a_client() -> None:
     async with two_nodes() as (leader, _):
@@ -156,6 +157,7 @@ def error_for(call: str, bad: object) -> type[Exception]:
     return ConfigError if is_address else TypeError
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_monitoring(node: LocalNode) -> None:
     calls = [

@@ -28,9 +28,10 @@ from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("no_listening")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [2, 3, 5])
 async def test_joining(tmp_path: Path, size: int) -> None:
     async with LocalCluster(tmp_path) as cluster:
@@ -44,6 +45,7 @@ async def test_joining(tmp_path: Path, size: int) -> None:
             assert len(node.raft.get_peers()) == size
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 async def test_static_clusters(tmp_path: Path, size: int) -> None:
     async with LocalCluster(tmp_path) as cluster:
@@ -55,6 +57,7 @@ async def test_static_clusters(tmp_path: Path, size: int) -> None:
         assert all(n.machine.counts == {"a": 1} for n in cluster.nodes.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make_machine", [Tally, PlainTally])
 async def test_followers_forward_proposals(tmp_path: Path, make_machine: type[Tally]) -> None:
     async with LocalCluster(tmp_path, make_machine) as cluster:
@@ -71,6 +74,7 @@ async def test_followers_forward_proposals(tmp_path: Path, make_machine: type[Ta
         assert all(len(n.machine.counts) == 90 for n in cluster.nodes.values())
 
 
+@pytest.mark.slow
 async def test_a_restarted_node_applies_each_entry_once(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
@@ -117,6 +121,7 @@ async def test_a_restart_begins_with_the_snapshot(tmp_path: Path) -> None:
         assert not again.machine.twice()
 
 
+@pytest.mark.slow
 async def test_a_repeated_request_returns_the_same_id(node: LocalNode) -> None:
     address = free_address()
     first = await Raft.request_id(address, node.address)
@@ -126,6 +131,7 @@ async def test_a_repeated_request_returns_the_same_id(node: LocalNode) -> None:
     assert other.reserved_id == 3
 
 
+@pytest.mark.slow
 async def test_a_node_can_join_through_a_follower_and_repeat_the_call(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         await cluster.grow_to(2)
@@ -138,6 +144,7 @@ async def test_a_node_can_join_through_a_follower_and_repeat_the_call(tmp_path: 
         assert await node.raft.propose(b"x") == b"x:1"
 
 
+@pytest.mark.slow
 async def test_several_nodes_join_in_one_change(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()
@@ -151,6 +158,7 @@ async def test_several_nodes_join_in_one_change(tmp_path: Path) -> None:
         assert not first_node.raft.admin.inspect().membership.conf_state.voters_outgoing
 
 
+@pytest.mark.slow
 async def test_the_leader_leaves(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.grow_to(3)
@@ -163,6 +171,7 @@ async def test_the_leader_leaves(tmp_path: Path) -> None:
         assert len(leader.raft.get_peers()) == 2
 
 
+@pytest.mark.slow
 async def test_a_learner_is_promoted(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()
@@ -180,6 +189,7 @@ async def test_a_learner_is_promoted(tmp_path: Path) -> None:
         assert membership.address_of(2) == address
 
 
+@pytest.mark.slow
 async def test_campaign(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.grow_to(2)
@@ -198,6 +208,7 @@ async def test_campaign(tmp_path: Path) -> None:
         await second.wait(10).leader(2)
 
 
+@pytest.mark.slow
 async def test_without_a_quorum_a_proposal_raises_no_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.grow_to(2)
@@ -206,6 +217,7 @@ async def test_without_a_quorum_a_proposal_raises_no_leader(tmp_path: Path) -> N
             await cluster.nodes[2].raft.propose(b"x", timeout=1.5)
 
 
+@pytest.mark.slow
 async def test_a_proposal_above_the_limit_is_rejected(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, max_proposal_bytes=1000) as cluster:
         first_node = await cluster.grow_to(2)
@@ -217,6 +229,7 @@ async def test_a_proposal_above_the_limit_is_rejected(tmp_path: Path) -> None:
             await first_node.raft.propose("text")  # type: ignore[call-overload]
 
 
+@pytest.mark.slow
 async def test_an_exception_in_apply_fails_one_call(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
@@ -227,11 +240,13 @@ async def test_an_exception_in_apply_fails_one_call(tmp_path: Path) -> None:
         assert node.machine.order == ["fine", "more"]
 
 
+@pytest.mark.slow
 async def test_an_empty_proposal_is_applied(node: LocalNode) -> None:
     assert await node.raft.propose(b"") == b":1"
     assert node.machine.counts == {"": 1}
 
 
+@pytest.mark.slow
 async def test_a_port_in_use(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
@@ -243,6 +258,7 @@ async def test_a_port_in_use(tmp_path: Path) -> None:
             await other.run()
 
 
+@pytest.mark.slow
 async def test_the_log_directory_of_another_node_is_rejected(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         node = await cluster.bootstrap()
@@ -253,6 +269,7 @@ async def test_the_log_directory_of_another_node_is_rejected(tmp_path: Path) -> 
             cluster.start(1, node.address, node.log_dir, cluster_id="other")
 
 
+@pytest.mark.slow
 async def test_joining_without_a_peer(tmp_path: Path) -> None:
     with pytest.raises(NoLeader, match="found no leader within"):
         await Raft.request_id(free_address(), free_address(), timeout=1.0)
@@ -260,6 +277,7 @@ async def test_joining_without_a_peer(tmp_path: Path) -> None:
         await Raft.request_id("nowhere", free_address())
 
 
+@pytest.mark.slow
 async def test_a_ticket_from_another_cluster_is_rejected(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()
@@ -277,6 +295,7 @@ async def test_initial_peers_must_have_the_address_of_this_node(tmp_path: Path) 
         cluster.start(1, free_address(), tmp_path / "b", initial_peers=peers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("with_peers", [True, False])
 async def test_a_wiped_node_with_its_old_id_is_rejected(tmp_path: Path, with_peers: bool) -> None:
     """The node has lost its votes and must not vote again (etcd-io/raft#25, known bugs 16, 17).
@@ -304,6 +323,7 @@ async def test_a_wiped_node_with_its_old_id_is_rejected(tmp_path: Path, with_pee
         assert await leader.raft.propose(b"b") == b"b:1"
 
 
+@pytest.mark.slow
 async def test_quit_ends_all_pending_calls(tmp_path: Path) -> None:
     """No call blocks, and a second `quit` has no effect (known bug 64)."""
     async with LocalCluster(tmp_path) as cluster:

@@ -13,6 +13,7 @@ from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 
 
+@pytest.mark.slow
 @simulated(1)
 async def test_a_handler_for_timeout_error_catches_a_late_write(cluster: SimulatedCluster) -> None:
     node = cluster.nodes[1]

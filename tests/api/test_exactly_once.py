@@ -11,6 +11,7 @@ from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import follower, simulated, tally
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["client", "follower"])
 @simulated()
 async def test_a_lost_response_leads_to_the_first_result(

@@ -90,6 +90,7 @@ async def test_a_closed_storage_is_rejected(tmp_path: Path) -> None:
         await bootstrap(log_storage=storage)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_only_one_node_can_use_a_storage(tmp_path: Path) -> None:
     """Two nodes with the same storage object would overwrite each other's log."""
@@ -151,6 +152,7 @@ async def _propose(raft: Raft) -> bytes:
     return await raft.propose(b"x", timeout=1)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:

@@ -11,7 +11,7 @@ import pytest
 from raftify.errors import ConfigError, NotLeader
 from tests.support.local_cluster import LocalCluster, LocalNode
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 class Recorder:
@@ -43,7 +43,6 @@ class Recorder:
                 await self.changed.wait()
 
 
-@pytest.mark.slow
 async def test_the_callbacks_follow_leadership(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader, other = await cluster.leader_and_follower()
@@ -98,7 +97,6 @@ async def test_a_callback_is_called_again_after_an_exception(
             node.raft.on_leader_change(None)  # type: ignore[arg-type]
 
 
-@pytest.mark.slow
 async def test_a_former_leader_cannot_propose_with_its_old_term(tmp_path: Path) -> None:
     """Its proposals must not be forwarded to the next leader (known bug 63)."""
     async with LocalCluster(tmp_path) as cluster:

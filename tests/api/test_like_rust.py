@@ -14,6 +14,8 @@ from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.simulation import simulated
 
+pytestmark = pytest.mark.usefixtures("no_listening")
+
 LOGGER = logging.getLogger(__name__)
 
 
@@ -44,6 +46,7 @@ async def test_a_follower_joins_and_restarts(tmp_path: Path) -> None:
             await client.propose(raft_service.ProposeArgs(msg=b"a", timeout_ms=5))
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_the_peers_of_a_ticket_change_no_membership(cluster: SimulatedCluster) -> None:
     leader, learner = await cluster.start(1, learners=1)

@@ -15,7 +15,7 @@ from raftify.errors import ConfigError, StateMachineError
 from raftify.state_machine import BinaryWriter
 from raftify.testing import MemoryNetwork
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("no_listening")]
 
 
 class Counter(AbstractStateMachine):
@@ -70,6 +70,7 @@ async def test_two_nodes_cannot_share_a_state_machine(tmp_path: Path) -> None:
             node(machine, tmp_path / "2")
 
 
+@pytest.mark.slow
 async def test_a_used_state_machine_does_not_apply_the_log_again(tmp_path: Path) -> None:
     machine = Counter()
     async with node(machine, tmp_path) as raft:
@@ -96,6 +97,7 @@ async def test_a_snapshot_that_is_not_written_fails_the_first_start(tmp_path: Pa
             await raft.ready()
 
 
+@pytest.mark.slow
 async def test_a_restore_that_does_not_run_fails_the_start(tmp_path: Path) -> None:
     async with node(Decorated(), tmp_path) as raft:
         await raft.propose(b"")

@@ -12,10 +12,9 @@ from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.simulation import simulated
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("on_leader", [True, False])
 async def test_each_proposal_has_its_own_result(tmp_path: Path, on_leader: bool) -> None:
     async with LocalCluster(tmp_path, max_proposal_bytes=1000) as cluster:
@@ -52,7 +51,6 @@ async def test_nothing_is_proposed_if_one_argument_is_invalid(node: LocalNode) -
     assert await node.raft.propose(b"e1") == b"e1:1"
 
 
-@pytest.mark.slow
 async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         _, follower = await cluster.leader_and_follower()

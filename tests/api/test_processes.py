@@ -13,7 +13,7 @@ from raftify.errors import ConfigError
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.programs import program, without_fork_notices
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 FORKED = "this process was forked from the one that uses it"
@@ -30,7 +30,6 @@ async def run(function: str, argument: object) -> dict[str, str]:
     return dict(line.split(": ", 1) for line in lines)
 
 
-@pytest.mark.slow
 async def test_one_client_in_several_calls_of_asyncio_run(node: LocalNode) -> None:
     """The second call failed or waited forever. gRPC must not log exceptions either."""
     assert await run("many_runs", node.address) == {"results": "20"}
@@ -58,7 +57,6 @@ async def test_clients_after_a_fork(tmp_path: Path) -> None:
     assert results["exit code"] == "0"
 
 
-@pytest.mark.slow
 @needs_fork
 async def test_a_node_after_a_fork_and_in_a_program_with_child_processes(tmp_path: Path) -> None:
     """A forked process waited forever. Up to a quarter of the other child processes crashed."""

@@ -10,6 +10,9 @@ import pytest
 from tests.support.forked_python import PYTHON
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAM = """
 import asyncio

@@ -92,6 +92,7 @@ def assert_locked(error: object) -> None:
     assert vars(error) == {"seats": (1, 2), "tags": ["a"]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["leader", "follower", "client"])
 def test_each_call_raises_the_subclass(kind: str) -> None:
     async def scenario(cluster: SimulatedCluster[Shop]) -> None:
@@ -123,6 +124,7 @@ def test_each_call_raises_the_subclass(kind: str) -> None:
     simulate(scenario, machine=Shop, seed=1)
 
 
+@pytest.mark.slow
 def test_a_repetition_at_the_next_leader_raises_the_subclass() -> None:
     async def scenario(cluster: SimulatedCluster[Shop]) -> None:
         await cluster.start(3)
@@ -147,6 +149,7 @@ def test_a_repetition_at_the_next_leader_raises_the_subclass() -> None:
     simulate(scenario, machine=Shop, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_the_blocking_api_raises_the_subclass(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
@@ -238,6 +241,7 @@ def assert_unusual(error: object, number: int) -> None:
     assert (str(error), repr(error)) == (str(expected), repr(expected))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Failing, AsyncFailing, SqliteFailing])
 def test_a_frozen_class_and_an_os_error_arrive(machine: Any) -> None:
     async def scenario(cluster: SimulatedCluster[Any]) -> None:
@@ -265,6 +269,7 @@ def test_a_frozen_class_and_an_os_error_arrive(machine: Any) -> None:
     simulate(scenario, machine=machine, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_frozen_class_leaves_the_blocks_of_the_blocking_api(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"

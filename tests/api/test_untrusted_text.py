@@ -97,6 +97,7 @@ def test_usual_hosts_are_valid(host: str) -> None:
     assert Address.parse(f"{host}:7171").host == host
 
 
+@pytest.mark.slow
 @simulated(1)
 async def test_a_member_cannot_have_an_address_that_is_no_machine(
     cluster: SimulatedCluster,

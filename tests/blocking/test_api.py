@@ -111,6 +111,7 @@ def test_help_describes_the_blocking_form() -> None:
     assert "with Raft.open(" in text
 
 
+@pytest.mark.slow
 async def test_a_node_works_in_a_thread_with_a_running_loop(raft: blocking.Raft[Inverse]) -> None:
     assert raft.propose(b"2") == b"0.5"
     with pytest.raises(SystemExit):
@@ -118,6 +119,7 @@ async def test_a_node_works_in_a_thread_with_a_running_loop(raft: blocking.Raft[
     assert raft.is_leader()
 
 
+@pytest.mark.slow
 def test_another_thread_closes_a_watch(raft: blocking.Raft[Inverse]) -> None:
     with ThreadPoolExecutor(1) as pool:
         watch = raft.watch()
@@ -128,6 +130,7 @@ def test_another_thread_closes_a_watch(raft: blocking.Raft[Inverse]) -> None:
         assert next(watch, None) is None
 
 
+@pytest.mark.slow
 def test_threads_share_a_node_and_a_client(raft: blocking.Raft[Inverse], options: Any) -> None:
     numbers = range(1, 81)
     with blocking.create_client(options["cluster"]) as client, ThreadPoolExecutor(8) as pool:
@@ -168,6 +171,7 @@ def test_lifespan_names_the_alternative(options: Any) -> None:
         blocking.Raft.open(Inverse(), **options).lifespan(None)
 
 
+@pytest.mark.slow
 def test_the_framework_returns_blocking_objects() -> None:
     address, machine = free_address(), Inverse()
     with blocking.Raft.bootstrap(1, address, MemStorage(), machine, CONFIG) as raft:
@@ -182,12 +186,14 @@ def test_the_framework_returns_blocking_objects() -> None:
     assert raft.metrics().has_ended
 
 
+@pytest.mark.slow
 def test_a_failed_start_raises(raft: blocking.Raft[Inverse], options: Any) -> None:
     with pytest.raises(StorageLocked), blocking.Raft.open(Inverse(), **options):
         pass
     assert raft.propose(b"2") == b"0.5"
 
 
+@pytest.mark.slow
 def test_a_failed_node_is_reported(options: Any) -> None:
     stack = ExitStack()
     raft = stack.enter_context(blocking.Raft.open(Inverse(), **options))
@@ -203,6 +209,7 @@ def test_a_failed_node_is_reported(options: Any) -> None:
         stack.close()
 
 
+@pytest.mark.slow
 def test_calls_that_would_wait_for_themselves_raise(raft: blocking.Raft[Inverse]) -> None:
     with pytest.raises(ConfigError, match="wait for itself"):
         raft.read(lambda _: raft.read(str))
@@ -210,6 +217,7 @@ def test_calls_that_would_wait_for_themselves_raise(raft: blocking.Raft[Inverse]
         raft.wait().until(lambda _: raft.is_leader())
 
 
+@pytest.mark.slow
 def test_leader_work_makes_calls_and_is_cancelled(raft: blocking.Raft[Inverse]) -> None:
     events: SimpleQueue[tuple[str, int]] = SimpleQueue()
     threads: list[threading.Thread] = []
@@ -236,6 +244,7 @@ def test_leader_work_makes_calls_and_is_cancelled(raft: blocking.Raft[Inverse]) 
         raft.on_leader_change(asyncio.sleep)
 
 
+@pytest.mark.slow
 def test_leader_work_is_repeated_after_any_exception(raft: blocking.Raft[Inverse]) -> None:
     errors, done = [StopIteration(), SystemExit()], threading.Event()
 
@@ -248,6 +257,7 @@ def test_leader_work_is_repeated_after_any_exception(raft: blocking.Raft[Inverse
     assert done.wait(30)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sigint")
 def test_ctrl_c_in_a_call_stops_the_node_cleanly(options: Any) -> None:
     with pytest.raises(KeyboardInterrupt), blocking.Raft.open(Inverse(), **options) as raft:
@@ -276,6 +286,7 @@ def test_ctrl_c_cancels_the_task_and_waits_for_it(place: str) -> None:
     assert ended.is_set()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sigint")
 def test_the_stop_continues_after_ctrl_c(options: Any) -> None:
     stack, started, interrupted = ExitStack(), threading.Event(), threading.Event()
@@ -295,6 +306,7 @@ def test_the_stop_continues_after_ctrl_c(options: Any) -> None:
     assert raft.metrics().running_state is RunningState.STOPPED
 
 
+@pytest.mark.slow
 def test_typed_entries_and_queries_return_values(options: dict[str, Any]) -> None:
     with (
         blocking.Raft.open(TypedCounter(), **options) as raft,

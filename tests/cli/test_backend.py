@@ -39,6 +39,7 @@ def lmdb(tmp_path: Path) -> Path:
     return tmp_path / "lmdb"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_the_output_is_that_for_lmdb(
     sqlite: Path, lmdb: Path, command: str, capsys: Capture

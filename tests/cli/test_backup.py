@@ -127,6 +127,7 @@ def test_a_backup_begins_again_and_uses_the_next_member(file: Path) -> None:
     assert (file.read_bytes(), file.stat().st_mode & 0o777) == (sample(), 0o600)
 
 
+@pytest.mark.slow
 def test_retention_deletes_only_its_own_files(tmp_path: Path, file: Path) -> None:
     assert backup([whole(sample("new"))], tmp_path, "--keep=1") == 0
     (tmp_path / "raftify-old-20000101T000000.000000Z.backup").write_text("not a backup")
@@ -228,6 +229,7 @@ def test_a_schedule_fails_if_its_output_is_closed(tmp_path: Path, capsys: Captur
     assert "output was closed" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_file_is_not_replaced_by_less_data(file: Path) -> None:
     assert backup([whole(sample(index=5))], file, "--stale") == 2
     assert backup([whole(sample("reinstalled", index=9))], file) == 2
@@ -341,6 +343,7 @@ def test_a_repeated_restore_keeps_data_that_was_moved_back(file: Path) -> None:
     assert (directory / "log.mdb").read_text() == "the only log"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clock", [0.0, 1.7e9, 5e9])
 def test_a_later_restore_has_a_higher_term(file: Path, clock: float) -> None:
     def term_of_restore(name: str, now: float, *options: str) -> int:

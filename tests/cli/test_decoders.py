@@ -75,6 +75,7 @@ def state_machine_rows(lines: list[str]) -> list[str]:
     return [row.removeprefix(label).strip() for row in rows]
 
 
+@pytest.mark.slow
 def test_entries_are_decoded_and_failures_show_the_bytes(
     text_log: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

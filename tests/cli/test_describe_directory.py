@@ -212,6 +212,7 @@ def test_corrupted_log(sample: Path, capsys: Capture, what: str) -> None:
     assert err.count("\n") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("raw", [[], ["--raw"]], ids=["table", "raw"])
 def test_entries_before_a_corrupted_one_are_printed(
     long: Path, capsys: Capture, raw: list[str]

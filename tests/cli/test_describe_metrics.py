@@ -66,6 +66,7 @@ class FailingTally(Tally):
         return super().encode()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_error_of_encode_is_shown(tmp_path: Path, cli: CliProcess) -> None:
     async with LocalCluster(tmp_path, make_machine=FailingTally) as cluster:

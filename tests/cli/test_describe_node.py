@@ -11,7 +11,7 @@ from tests.support.cli_process import CliProcess
 from tests.support.fake_cluster import served_cluster
 from tests.support.reports import report
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 async def test_describe_node_shows_the_given_node(cli: CliProcess) -> None:

@@ -94,6 +94,7 @@ def export(kind: str, file: Path) -> int:
     return main(["export", kind if ":" in kind else f"{__name__}:{kind}", str(file), "plain"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["Notes", "Later"])
 def test_the_file_has_exactly_the_writes_of_the_backup(
     backup: tuple[Path, list[Any]], kind: str, capsys: pytest.CaptureFixture[str]
@@ -127,6 +128,7 @@ async def test_a_migration_in_the_backup_runs(
         assert db.execute("SELECT text, more FROM notes").fetchall() == [(b"1", None), (b"2", None)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["plain", "plain-wal"])
 def test_no_file_is_replaced(backup: tuple[Path, list[Any]], name: str) -> None:
     Path(name).write_text("mine")

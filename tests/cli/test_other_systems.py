@@ -111,6 +111,7 @@ async def test_the_demo_on_windows() -> None:
         await read_until(demo, "All checks passed")
 
 
+@pytest.mark.slow
 def test_only_one_function_syncs_files() -> None:
     """`os.fsync` is not sufficient on macOS."""
     files = (TOP / "raftify").rglob("*.py")

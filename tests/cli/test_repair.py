@@ -111,6 +111,7 @@ def test_can_stop(run: Run, nodes: Nodes, names: str, message: str) -> None:
     assert (message or "a majority works without") in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "warning"),
     [
@@ -125,6 +126,7 @@ def test_can_stop_warns_of_a_slow_voter_that_remains(
         assert (code, f"warning: {warning}" in output) == (0, name == "b")
 
 
+@pytest.mark.slow
 def test_replace_removes_only_from_the_membership_that_it_has_checked(run: Run) -> None:
     client = AsyncMock()
     change = client.__aenter__.return_value.change_config
@@ -180,6 +182,7 @@ def test_member_list_waits_as_long_as_its_timeout_for_problems() -> None:
         assert main(["member", "list", "a:1", "--timeout=10"]) == 1
 
 
+@pytest.mark.slow
 def test_recover_and_restore_use_the_default_port(run: Run) -> None:
     Path("backup").write_bytes(sample())
     assert "one:7171" in run("restore backup --data-dir data --address one --after-term 3", {})[1]
@@ -193,6 +196,7 @@ def test_a_host_without_its_port_is_not_a_missing_member(run: Run) -> None:
     assert (code, "2 voters are needed, and 1 would work" in output) == (1, True)
 
 
+@pytest.mark.slow
 def test_the_survivor_has_the_highest_term_and_then_the_highest_index(run: Run) -> None:
     five = [[*VOTERS, LoggedMember(4, "d", "d:1"), LoggedMember(5, "e:1", "e:1")]]
     a, command = log(1, node_term=8, voters=five), "survivor a:1 LOGS --lost c d e"
@@ -257,6 +261,7 @@ def test_recover_asks_the_members(run: Run, nodes: Nodes, message: str) -> None:
     assert run("recover data --yes --force", nodes)[0] == 0
 
 
+@pytest.mark.slow
 def test_recover_asks_the_members_again_after_the_confirmation(run: Run) -> None:
     create_survivor(Path("data").absolute())
     nodes: Nodes = {}
@@ -316,6 +321,7 @@ def test_a_restore_needs_force_if_it_may_discard_writes(
     assert (code, output.split()[1], message in output) == (0, "warning:", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_leader", "is_refused"),
     [
@@ -381,6 +387,7 @@ def test_a_running_node_can_have_entries_of_a_later_term(
     assert (result, "the log of a has entries" in output) == (code, bool(code))
 
 
+@pytest.mark.slow
 def test_a_restore_exceeds_all_known_terms(run: Run) -> None:
     Path("backup").write_bytes(sample(index=9))
     assert "earlier restores are unknown" in run(f"{RESTORE} --force", {}, a=EMPTY, b=EMPTY)[1]
@@ -414,6 +421,7 @@ def test_only_the_data_of_a_stopped_node_is_set_aside(run: Run, tmp_path: Path) 
     assert (moved.name[:9], (moved / "log.mdb").read_text()) == ("data.old-", "corrupted")
 
 
+@pytest.mark.slow
 def test_a_bug_report_has_no_user_data(run: Run) -> None:
     async def read_stacks(**_: object) -> str:
         asyncio.current_task().set_name("private")  # type: ignore[union-attr]  # it runs in one
@@ -466,6 +474,7 @@ def test_restore_asks_the_members(run: Run, nodes: Nodes, message: str) -> None:
     assert LogSummary.of(Path("data")).node_term > ahead_of_the_clock
 
 
+@pytest.mark.slow
 def test_a_wait_fails_while_a_node_still_joins(run: Run) -> None:
     """A script may stop the next machine after the wait."""
     peers = PEERS | {3: {**PEERS[3], "is_joining": True}}

@@ -32,6 +32,7 @@ pytestmark = pytest.mark.real
 TALLY = "tests.support.machines:Tally"
 
 
+@pytest.mark.slow
 async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess) -> None:
     address, data, config = free_address(), tmp_path / "data", tmp_path / "raftify.toml"
     config.write_text('cluster_id = "bank"\ntick_interval = -1')
@@ -84,6 +85,7 @@ class WithPath(Tally):
         super().__init__()
 
 
+@pytest.mark.slow
 async def test_a_state_machine(tmp_path: Path, cli: CliProcess) -> None:
     address = free_address()
     serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}")
@@ -139,6 +141,7 @@ class ExitsInCallback(Tally):
         asyncio.get_running_loop().call_soon(sys.exit, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machine", "cause"),
     [("CancelsMainTask", b"CancelledError"), ("ExitsInCallback", b"SystemExit")],

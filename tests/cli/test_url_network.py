@@ -29,6 +29,7 @@ async def test_a_redirect_to_a_closed_port_does_not_count_as_not_sent() -> None:
             await UrlNetwork("http://{address}/raft", 20)(address, b"a write")
 
 
+@pytest.mark.slow
 async def test_the_proxy_of_the_environment_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     """This also holds for the health check of Compose."""
 

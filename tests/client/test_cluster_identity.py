@@ -82,6 +82,7 @@ async def test_any_first_call_selects_the_cluster(a: SimulatedCluster[Tally], fi
     await stop_all(b)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_node_rejects_a_client_of_another_cluster(a: SimulatedCluster[Tally]) -> None:
     """A node of another cluster starts at the leader's address, and the client does not notice."""
@@ -109,6 +110,7 @@ async def cluster_without_leader(first: SimulatedCluster[Tally]) -> SimulatedClu
     return second
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("position", [0, 1, 2])
 @simulated()
 async def test_a_cluster_without_a_leader_does_not_bind_a_client(
@@ -132,6 +134,7 @@ async def test_a_cluster_without_a_leader_does_not_bind_a_client(
     await stop_all(b)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_read", [False, True])
 @simulated(machine=QueriedTally)
 async def test_a_stale_read_prefers_the_cluster_that_has_a_leader(
@@ -160,6 +163,7 @@ def recover(node: SimulatedNode, now: float = 0.0) -> None:
     storage.close()
 
 
+@pytest.mark.slow
 @simulated(invariants=False)
 async def test_a_client_follows_a_recovered_cluster(cluster: SimulatedCluster[Tally]) -> None:
     async with cluster.client(timeout=60) as client:
@@ -197,6 +201,7 @@ async def test_a_client_stays_in_its_cluster_if_the_recovery_was_a_mistake(
         assert await client.propose(b"acknowledged", timeout=30) == b"acknowledged:2"
 
 
+@pytest.mark.slow
 @simulated(1, invariants=False)
 async def test_a_client_follows_a_second_restore_but_does_not_go_back(
     cluster: SimulatedCluster[Tally],
@@ -225,6 +230,7 @@ async def test_a_client_follows_a_second_restore_but_does_not_go_back(
             await client.propose(b"a")
 
 
+@pytest.mark.slow
 @simulated(invariants=False)
 async def test_a_joining_node_does_not_hide_a_second_restore(
     cluster: SimulatedCluster[Tally],
@@ -252,6 +258,7 @@ async def test_a_joining_node_does_not_hide_a_second_restore(
         assert await client.propose(b"a") == b"a:2"
 
 
+@pytest.mark.slow
 @simulated(invariants=False)
 async def test_a_monitoring_client_follows_a_recovered_cluster(
     cluster: SimulatedCluster[Tally],
@@ -313,6 +320,7 @@ async def test_a_client_does_not_follow_during_an_election(
         assert await client.propose(b"acknowledged") == b"acknowledged:2"
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_a_client_does_not_follow_to_a_new_address() -> None:
     """An operator copied a directory to a test machine, and ran `recover` there."""

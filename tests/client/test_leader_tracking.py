@@ -54,6 +54,7 @@ async def test_requests_are_sent_to_the_known_leader() -> None:
         assert cluster.calls("propose") == [2, 0, 0]
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_many_proposals_share_one_connection() -> None:
     cluster = FakeCluster()
@@ -267,6 +268,7 @@ async def test_a_restarted_single_node_is_found() -> None:
         assert cluster.nodes[1].applied == [b"1", b"2"]
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_circular_hints_are_followed_slowly_until_the_deadline() -> None:
     cluster = FakeCluster()
@@ -599,6 +601,7 @@ async def test_connections_to_former_members_are_closed() -> None:
         assert not any(r.closed for r in cluster.remotes if r is not former)
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_concurrent_calls_share_one_search() -> None:
     cluster = FakeCluster()

@@ -197,6 +197,7 @@ async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
             assert await client.propose(b"a") == b"a:2"
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_failed_read_state_does_not_stop_the_node(tmp_path: Path) -> None:
     class TallyWithoutEncode(Tally):

@@ -13,7 +13,7 @@ from raftify.wire.records import decode_peers
 from tests.support.fake_cluster import served_cluster
 from tests.support.simulation import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 #: In seconds. It is exceeded only in case of a bug.
 PATIENCE = 30.0

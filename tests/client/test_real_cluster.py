@@ -12,7 +12,7 @@ from raftify.errors import OutcomeUnknown
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 class Writers:

@@ -12,6 +12,8 @@ from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import PlainTally
 from tests.support.simulation import simulated
 
+pytestmark = pytest.mark.slow
+
 
 class Order(PlainTally):
     def query(self, data: bytes) -> bytes:

@@ -18,7 +18,7 @@ from tests.support.certificates import Authority
 from tests.support.local_cluster import LocalCluster
 from tests.support.tls_cluster import TlsCluster
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 CALLER = b"a random value of a caller"
 #: Takes a stub, the data and the fields of the tag. Returns the result, or the kind of the error.

@@ -35,6 +35,7 @@ async def seconds_in_error(call: Awaitable[object]) -> set[str]:
     return set(re.findall(r"within (\S+) s", str(raised.value)))
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_repeated_proposal_names_the_timeout_of_its_caller(
     cluster: SimulatedCluster[Tally],

@@ -11,6 +11,8 @@ from raftify.testing.simulation import SimulatedCluster
 from tests.support.machines import Tally
 from tests.support.simulation import simulated, start_with
 
+pytestmark = pytest.mark.slow
+
 
 class NextTally(Tally):
     machine_version = 2

@@ -132,6 +132,7 @@ async def others(cluster: SimulatedCluster) -> tuple[SimulatedNode, list[Simulat
     return leader, sorted(rest, key=lambda node: node.id)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_active_voter_cannot_be_removed_while_another_is_inactive(
     cluster: SimulatedCluster,
@@ -157,6 +158,7 @@ async def test_an_active_voter_cannot_be_removed_while_another_is_inactive(
     await leader.raft.propose(b"x")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_forced_removal_is_accepted(cluster: SimulatedCluster) -> None:
     leader, (active, inactive) = await others(cluster)
@@ -169,6 +171,7 @@ async def test_a_forced_removal_is_accepted(cluster: SimulatedCluster) -> None:
     await inactive.raft.propose(b"x")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_forced_leave_is_accepted(cluster: SimulatedCluster) -> None:
     leader, (active, inactive) = await others(cluster)
@@ -181,6 +184,7 @@ async def test_a_forced_leave_is_accepted(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_new_leader_considers_all_voters_active(cluster: SimulatedCluster) -> None:
     leader, (successor, other) = await others(cluster)
@@ -189,6 +193,7 @@ async def test_a_new_leader_considers_all_voters_active(cluster: SimulatedCluste
     assert set(left.conf_state.voters) == {leader.id, successor.id}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_new_leader_detects_inactive_voters_after_an_election_timeout(
     cluster: SimulatedCluster,
@@ -201,6 +206,7 @@ async def test_a_new_leader_detects_inactive_voters_after_an_election_timeout(
         await successor.raft.change_config(remove=[leader.id])
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_the_check_applies_to_explicit_joint_configurations(
     cluster: SimulatedCluster,
@@ -221,6 +227,7 @@ async def test_the_check_applies_to_explicit_joint_configurations(
     assert set(left.conf_state.voters) == {leader.id, second.id, third.id}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_restarted_voter_is_active_again(cluster: SimulatedCluster) -> None:
     leader, (active, away) = await others(cluster)
@@ -232,6 +239,7 @@ async def test_a_restarted_voter_is_active_again(cluster: SimulatedCluster) -> N
     await leader.raft.propose(b"x")
 
 
+@pytest.mark.slow
 @simulated(2, seed=112)
 async def test_a_removal_is_not_reported_before_it_is_persisted(
     cluster: SimulatedCluster,
@@ -261,6 +269,7 @@ async def test_a_removal_is_not_reported_before_it_is_persisted(
         await removal
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_change_with_a_new_voter_is_rejected_before_its_first_step(
     cluster: SimulatedCluster,
@@ -274,6 +283,7 @@ async def test_a_change_with_a_new_voter_is_rejected_before_its_first_step(
     assert membership(leader) == before
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_rejection_after_the_first_step_is_an_unknown_outcome(
     cluster: SimulatedCluster,
@@ -294,6 +304,7 @@ async def test_a_rejection_after_the_first_step_is_an_unknown_outcome(
     assert membership(leader).conf_state.voters == (1, 2, 3, new.id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["the leader loses its quorum", "the learner is removed"])
 def test_no_error_after_the_first_step_is_a_rejection(cause: str) -> None:
     """A repetition of the change ends with NoLeader, or with JoinRejected."""
@@ -316,6 +327,7 @@ def test_no_error_after_the_first_step_is_a_rejection(cause: str) -> None:
     simulate(scenario, machine=Tally)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_next_leader_completes_the_replacement_of_a_leader(
     cluster: SimulatedCluster,
@@ -332,6 +344,7 @@ async def test_the_next_leader_completes_the_replacement_of_a_leader(
     assert set(after.conf_state.voters) == {new.id, *(node.id for node in rest)}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_set_peers_refuses_the_address_of_an_active_member(cluster: SimulatedCluster) -> None:
     async with cluster.client() as client:

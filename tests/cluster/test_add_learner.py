@@ -10,6 +10,8 @@ from raftify.errors import ConfChangeRejected, DeadlineExceeded, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import follower, membership, simulated
 
+pytestmark = pytest.mark.slow
+
 
 @simulated()
 async def test_a_voter_remains_a_voter(cluster: SimulatedCluster) -> None:

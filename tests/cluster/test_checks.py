@@ -50,7 +50,7 @@ def test_a_repeated_change_has_no_effect() -> None:
     assert normalize_conf_change(ConfChangeV2(), three()) is None
 
 
-def test_a_removed_id_cannot_be_used_again() -> None:
+def test_the_check_refuses_a_removed_id() -> None:
     membership = three().with_configuration(ConfState(voters=(1, 2)), (), index=5)
     assert membership.was_removed(3)
     with pytest.raises(JoinRejected, match="never used again"):

@@ -111,6 +111,7 @@ async def test_an_existing_node_of_another_cluster_does_not_affect_the_members(
     await stop_all(b)
 
 
+@pytest.mark.slow
 @simulated(1, snapshot_entries=5, snapshot_keep_entries=0)
 async def test_all_members_have_the_same_cluster_uid(cluster: SimulatedCluster) -> None:
     """A joining node receives it with the snapshot. Membership changes and restarts keep it."""
@@ -137,6 +138,7 @@ async def test_the_cluster_uid_does_not_reveal_the_store_id(cluster: SimulatedCl
     assert cluster_uid(node) not in ("", identity.store_id)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_unknown_cluster_uids_are_not_compared(cluster: SimulatedCluster) -> None:
     """A joining node does not know the UID yet."""
@@ -165,6 +167,7 @@ async def test_a_node_stops_only_if_more_than_half_of_the_others_reject_it(
         await node.outcome()
 
 
+@pytest.mark.slow
 @simulated(2)
 async def test_in_a_cluster_of_two_one_rejection_is_sufficient(cluster: SimulatedCluster) -> None:
     node = cluster.nodes[1]
@@ -173,6 +176,7 @@ async def test_in_a_cluster_of_two_one_rejection_is_sufficient(cluster: Simulate
         await node.outcome()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["leader", "follower"])
 @simulated(invariants=False)  # a wiped disk has lost its term
 async def test_a_wiped_member_stops(cluster: SimulatedCluster, through: str) -> None:

@@ -10,6 +10,8 @@ from raftify.errors import ConfChangeRejected
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import simulated
 
+pytestmark = pytest.mark.slow
+
 
 async def others(cluster: SimulatedCluster) -> tuple[SimulatedNode, list[SimulatedNode]]:
     """Return the leader and the other nodes, sorted by id."""

@@ -28,6 +28,7 @@ def lose_first_response(monkeypatch: pytest.MonkeyPatch, target: Any, name: str)
     monkeypatch.setattr(target, name, AsyncMock(side_effect=errors))
 
 
+@pytest.mark.slow
 @simulated()
 async def test_leave(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     node = cluster.nodes[2]
@@ -37,6 +38,7 @@ async def test_leave(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch)
         await node.raft.leave()
 
 
+@pytest.mark.slow
 @simulated(1)
 async def test_join(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     lose_first_response(monkeypatch, join_leave, "ask_to_join")
@@ -71,6 +73,7 @@ async def test_change_membership_that_has_left_a_joint_configuration(
             await client.change_membership({1, 2})
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_transfer_whose_target_is_elected_after_the_error(
     cluster: SimulatedCluster,
@@ -85,6 +88,7 @@ async def test_a_transfer_whose_target_is_elected_after_the_error(
     await cluster.until(lambda: target.leads, 5)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_removal_with_a_block_on_the_command_line(cluster: SimulatedCluster) -> None:
     arguments = Namespace(ids=[1, 2, 3], block=True, force=False, if_index=None)

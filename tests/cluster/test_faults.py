@@ -32,6 +32,9 @@ from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside
 from tests.support.simulation import FEW_HEARTBEATS, follower, membership, one, simulated, tally
 
+pytestmark = pytest.mark.slow
+
+
 ADD, LEARN, REMOVE = (
     ConfChangeType.ADD_NODE,
     ConfChangeType.ADD_LEARNER_NODE,
@@ -91,7 +94,6 @@ async def test_a_join_can_be_retried_after_a_crash_at_each_step(
     assert (await common_membership(cluster)).conf_state.voters == (1, 2, 3, 4)
 
 
-@pytest.mark.slow
 @simulated(1)
 async def test_several_nodes_join_at_the_same_time(cluster: SimulatedCluster) -> None:
     """Bug 40: the changes are executed one by one."""
@@ -114,7 +116,6 @@ async def test_one_of_two_concurrent_changes_is_rejected(cluster: SimulatedClust
     assert sum(isinstance(result, PendingConfChange) for result in results) == 1
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_join_continues_after_a_leader_change(cluster: SimulatedCluster) -> None:
     joining = asyncio.create_task(cluster.join(await follower(cluster)))
@@ -124,7 +125,6 @@ async def test_a_join_continues_after_a_leader_change(cluster: SimulatedCluster)
     assert joiner.id in membership(await cluster.leader()).conf_state.voters
 
 
-@pytest.mark.slow
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_a_removed_node_that_reconnects_stops_and_does_not_change_the_term(
     cluster: SimulatedCluster,
@@ -157,7 +157,6 @@ async def test_a_node_that_applies_its_own_removal_stops(cluster: SimulatedClust
         await victim.outcome()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("crash", [True, False])
 @simulated(snapshot_entries=5, snapshot_keep_entries=0)
 async def test_after_every_change_every_node_restarts_with_the_same_membership(
@@ -190,7 +189,6 @@ async def test_after_every_change_every_node_restarts_with_the_same_membership(
     assert (conf.voters, conf.learners, conf.voters_outgoing) == ((1, 3, 4), (2,), ())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 0.001, 0.002, 0.003, 0.005, 0.01, 0.1])
 @simulated()
 async def test_a_joint_configuration_is_left_after_a_leader_crash_at_any_time(
@@ -221,7 +219,6 @@ async def test_a_joint_configuration_is_left_after_a_leader_crash_at_any_time(
     assert not after.is_member(joiners[0].id)
 
 
-@pytest.mark.slow
 @simulated(snapshot_entries=10, snapshot_keep_entries=0)
 async def test_a_restarted_node_accepts_a_leader_that_joined_while_it_was_down(
     cluster: SimulatedCluster,
@@ -262,7 +259,6 @@ async def test_messages_of_non_members_are_ignored(
     assert leader.running
 
 
-@pytest.mark.slow
 @simulated()
 async def test_all_nodes_change_their_addresses_one_by_one(cluster: SimulatedCluster) -> None:
     for node in list(cluster.nodes.values()):

@@ -50,6 +50,7 @@ async def counts(cluster: Cluster) -> list[dict[str, int]]:
     return [await node.raft.read(lambda tally: dict(tally.counts)) for node in cluster.running()]
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_a_state_that_survives_crashes_gets_no_entry_twice(cluster: Cluster) -> None:
     on_disk = with_data()
@@ -62,6 +63,7 @@ async def test_a_state_that_survives_crashes_gets_no_entry_twice(cluster: Cluste
     assert await counts(cluster) == [{"old": 1, "new": 3}]
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_different_states_create_no_cluster(cluster: Cluster) -> None:
     use_machines(cluster, with_data(), Tally(), Tally())
@@ -72,6 +74,7 @@ async def test_different_states_create_no_cluster(cluster: Cluster) -> None:
     assert cluster.nodes[1].machine.counts == {"old": 1}
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_nodes_that_join_get_the_existing_data(cluster: Cluster) -> None:
     use_machines(cluster, with_data(), Tally())
@@ -80,6 +83,7 @@ async def test_nodes_that_join_get_the_existing_data(cluster: Cluster) -> None:
     assert await counts(cluster) == [{"old": 1}] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_digest", [False, True])
 @simulated(0)
 async def test_equal_states_with_other_snapshots_need_a_digest(
@@ -99,6 +103,7 @@ async def test_equal_states_with_other_snapshots_need_a_digest(
     assert isinstance(result, list if has_digest else TimeoutError)
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_initialize_sends_no_snapshot_without_the_state(cluster: Cluster) -> None:
     first = SlowSnapshot()
@@ -114,6 +119,7 @@ async def test_initialize_sends_no_snapshot_without_the_state(cluster: Cluster) 
     assert await counts(cluster) == [{"old": 1}] * 2
 
 
+@pytest.mark.slow
 @simulated(0, snapshot_keep_entries=0)
 async def test_a_snapshot_of_the_leader_overtakes_the_first_one(cluster: Cluster) -> None:
     machines = [SlowSnapshot() for _ in range(4)]
@@ -153,6 +159,7 @@ async def test_a_full_disk_stops_the_node_before_its_first_entry(cluster: Cluste
     assert await counts(cluster) == [{"old": 1, "new": 1}]
 
 
+@pytest.mark.slow
 @simulated(0, logger=logging.getLogger(__name__))
 async def test_a_long_wait_for_the_state_does_not_blame_the_voters(
     cluster: Cluster, caplog: pytest.LogCaptureFixture

@@ -64,6 +64,7 @@ async def test_the_call_can_be_repeated(tmp_path: Path) -> None:
         assert nodes[1].machine.order == ["a"]
 
 
+@pytest.mark.slow
 async def test_a_cluster_of_one(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         (node,), members = start_waiting(cluster, 7)
@@ -97,6 +98,7 @@ async def test_a_member_of_a_cluster_cannot_be_initialized(node: LocalNode) -> N
     assert membership.conf_state.voters == (1,)
 
 
+@pytest.mark.slow
 async def test_a_joining_node_cannot_be_initialized(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()

@@ -35,6 +35,7 @@ def start_waiting(
     return nodes, {node.id: node.address for node in nodes}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", range(4))
 def test_initialize_survives_a_crash_in_any_disk_write(writes: int) -> None:
     """After the restart, the node either still waits for a cluster or is a member."""
@@ -86,6 +87,7 @@ async def _initialize_and_return(
     assert [tally(node).order for node in nodes] == [["a"]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_all_members_call_initialize_at_the_same_time(seed: int) -> None:
     """They create identical logs, as the members of a static cluster do."""
@@ -101,6 +103,7 @@ def test_all_members_call_initialize_at_the_same_time(seed: int) -> None:
     scenario()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_initialize_with_different_members_creates_separate_clusters(seed: int) -> None:
     """Node 3 is in both lists. It joins one cluster. The other one has no quorum without it."""
@@ -160,6 +163,7 @@ async def test_queued_messages_of_another_cluster_are_dropped_after_the_first_sn
     assert inside(node).storage.membership() == membership(node) == ours
 
 
+@pytest.mark.slow
 @simulated(0, invariants=False)
 async def test_a_wiped_member_cannot_initialize_the_cluster_again(
     cluster: SimulatedCluster,
@@ -183,6 +187,7 @@ async def test_a_wiped_member_cannot_initialize_the_cluster_again(
         assert tally(node).order == ["a", "b"]
 
 
+@pytest.mark.slow
 @simulated(0, invariants=False)
 async def test_the_backups_of_a_cluster_that_is_created_again_have_another_id(
     cluster: SimulatedCluster, tmp_path: Path

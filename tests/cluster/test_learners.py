@@ -28,6 +28,8 @@ from tests.support.lifecycle import (
 )
 from tests.support.simulation import membership, simulated
 
+pytestmark = pytest.mark.slow
+
 
 async def stall_after_start(machine: Machine) -> None:
     """Stall the state machine as soon as the start has read its first state."""
@@ -250,7 +252,6 @@ async def test_an_old_disk_that_leads_removes_its_replacement(
     await check_old_id_stays(machine)
 
 
-@pytest.mark.slow
 @with_machines()
 async def test_an_outdated_member_answers_a_newer_id_at_the_address_of_a_learner(
     cluster: SimulatedCluster[Journal],

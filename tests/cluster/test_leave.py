@@ -32,6 +32,7 @@ def disable_leader_transfer(leader: SimulatedNode) -> None:
     inside(leader).part(LeaderTransfer).transfer_unless_recent = no_transfer  # type: ignore[method-assign]
 
 
+@pytest.mark.slow
 @simulated(2)
 async def test_the_last_follower_can_commit_after_its_leader_removed_itself(
     cluster: SimulatedCluster,
@@ -120,6 +121,7 @@ async def test_a_leader_transfers_leadership_before_it_removes_itself(
         await leader.outcome()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [True, False])
 @simulated()
 async def test_leave_under_load_loses_no_entry(cluster: SimulatedCluster, leads: bool) -> None:
@@ -153,6 +155,7 @@ async def test_all_nodes_leave_at_the_same_time_until_one_remains(
     assert len(last.raft.get_peers()) == 1
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_removed_id_cannot_be_used_again(cluster: SimulatedCluster) -> None:
     """Bug 17: members reject a node that restarts under a removed id, and cannot add it again."""
@@ -169,6 +172,7 @@ async def test_a_removed_id_cannot_be_used_again(cluster: SimulatedCluster) -> N
     assert (await cluster.ticket(leaving_node, leader)).reserved_id == 4
 
 
+@pytest.mark.slow
 @simulated()
 async def test_leave_fails_without_a_quorum_and_the_node_continues(
     cluster: SimulatedCluster,

@@ -21,6 +21,7 @@ from tests.support.lifecycle import (
 )
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_single_node_creates_its_cluster(cluster: SimulatedCluster[Journal]) -> None:
     (a,) = add_machines(cluster, "A")
@@ -109,6 +110,7 @@ async def test_all_addresses_change(cluster: SimulatedCluster[Journal]) -> None:
     assert [peer.address for peer in peers.values()] == ["n1:7001", "n2:7001", "n3:7001"]
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_an_initial_member_without_its_disk_does_not_create_a_second_cluster(
     cluster: SimulatedCluster[Journal],
@@ -186,6 +188,7 @@ async def test_a_node_of_an_old_cluster_is_reported(
     assert not await can_write(c)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_nodes_that_stop_after_the_creation_have_not_lost_their_disks(
     cluster: SimulatedCluster[Journal],

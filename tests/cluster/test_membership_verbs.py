@@ -18,7 +18,7 @@ from raftify.errors import (
 from tests.support.local_cluster import LocalCluster, LocalNode, without_store_ids
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("no_listening")]
 
 
 def start_waiting(cluster: LocalCluster, node_id: int) -> LocalNode:
@@ -26,6 +26,7 @@ def start_waiting(cluster: LocalCluster, node_id: int) -> LocalNode:
     return cluster.start(node_id, free_address(), initial_peers={})
 
 
+@pytest.mark.slow
 async def test_add_learner_waits_until_the_node_has_caught_up(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()
@@ -47,6 +48,7 @@ async def test_add_learner_waits_until_the_node_has_caught_up(tmp_path: Path) ->
         assert not learner.raft.is_leader()
 
 
+@pytest.mark.slow
 async def test_add_learner_without_a_running_node(node: LocalNode) -> None:
     with pytest.raises(DeadlineExceeded, match=r"missing entries to \S+ \(node 2\)"):
         await node.raft.add_learner(2, free_address(), timeout=0.5)

@@ -38,6 +38,7 @@ from tests.support.lifecycle import (
 )
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_removed_node_joins_again_only_with_rejoin(
     cluster: SimulatedCluster[Journal],
@@ -55,6 +56,7 @@ async def test_a_removed_node_joins_again_only_with_rejoin(
     assert voters(a) == {"n1", "n2", "n3"}
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_copied_directory_joins_with_a_new_id(cluster: SimulatedCluster[Journal]) -> None:
     """An operator copies B's directory to D and starts both."""
@@ -67,6 +69,7 @@ async def test_a_copied_directory_joins_with_a_new_id(cluster: SimulatedCluster[
     assert await can_write(d)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_the_only_node_restored_from_a_backup_creates_no_cluster(
     cluster: SimulatedCluster[Journal],
@@ -123,6 +126,7 @@ def recover(machine: Machine, address: str = "") -> None:
     storage.close()
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_recover_continues_with_all_data_of_the_survivor(
     cluster: SimulatedCluster[Journal],
@@ -141,6 +145,7 @@ async def test_recover_continues_with_all_data_of_the_survivor(
     assert voters(a) == {"n1", "n2", "n3"}
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_old_members_stop_when_they_find_the_recovered_cluster(
     cluster: SimulatedCluster[Journal],
@@ -205,6 +210,7 @@ async def test_an_old_member_with_a_full_disk_stops_and_warns_of_its_restart(
     assert "no space for the file" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_drill", [False, True])
 @with_machines(logger=logging.getLogger("tests.start"))
 async def test_a_working_majority_continues_beside_a_recovered_member(
@@ -234,6 +240,7 @@ async def test_a_working_majority_continues_beside_a_recovered_member(
     assert "acknowledged" in a.machine.entries
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_the_answer_of_a_follower_shows_that_the_old_cluster_works(
     cluster: SimulatedCluster[Journal],
@@ -258,6 +265,7 @@ async def test_the_answer_of_a_follower_shows_that_the_old_cluster_works(
     assert await can_write(follower)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_mistake", [True, False])
 @with_machines()
 async def test_a_working_majority_continues_if_the_recovered_member_has_led(

@@ -107,6 +107,7 @@ async def test_the_state_machine_is_checked(tmp_path: Path) -> None:
             raise AssertionError("the node was started")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_waiting_node_names_the_reason_and_can_be_cancelled(tmp_path: Path) -> None:
     own, other = free_address(), free_address()
@@ -241,6 +242,7 @@ async def test_a_node_that_was_removed_while_it_was_stopped_joins_at_the_second_
             assert again.get_id() > old_id
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_node_with_the_argument_learner_joins_without_a_vote(tmp_path: Path) -> None:
     one, two = free_address(), free_address()

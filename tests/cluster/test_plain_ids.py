@@ -21,6 +21,7 @@ LOGGER = logging.getLogger(__name__)
 NAMES = ("initial_peers", "join_cluster", "add_learner", "initialize")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("with_peers", [False, True])
 async def test_a_ticket_can_pass_through_json(tmp_path: Path, with_peers: bool) -> None:
@@ -63,6 +64,7 @@ async def test_a_node_can_start_before_a_member_adds_it(cluster: SimulatedCluste
     await cluster.until(lambda: not second.raft.admin.inspect().waiting_for)
 
 
+@pytest.mark.slow
 @simulated(0, logger=LOGGER)
 async def test_a_waiting_node_names_the_ways_to_continue(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
@@ -80,6 +82,7 @@ async def test_a_waiting_node_names_the_ways_to_continue(
     assert await node.raft.propose(b"a") == b"a:1"
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("peers", [{}, {2: "127.0.0.1:2"}])
 async def test_node_1_waits_if_it_is_not_listed(tmp_path: Path, peers: dict[int, str]) -> None:

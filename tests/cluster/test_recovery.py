@@ -70,6 +70,7 @@ async def test_the_new_cluster_has_the_state_of_the_snapshot(tmp_path: Path) -> 
         assert again.machine.encode() == others[0].machine.encode()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_the_snapshot_of_a_clean_stop_can_be_used(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path / "old") as cluster:

@@ -12,7 +12,7 @@ from raftify.errors import ConfigError
 from raftify.testing import MemoryNetwork
 from tests.support.machines import Tally
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 @pytest.fixture(autouse=True)

@@ -19,8 +19,9 @@ from tests.support.lifecycle import (
     with_machines,
 )
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @with_machines()
 async def test_two_lost_disks_are_reported(cluster: SimulatedCluster[Journal]) -> None:
     """The two empty nodes elected a leader, and excluded the node with the data."""

@@ -9,6 +9,8 @@ from raftify.peers import Membership
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("first_leader", [0, 2])
 @simulated(0)

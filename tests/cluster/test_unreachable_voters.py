@@ -18,6 +18,7 @@ from tests.support.inspection import inside
 from tests.support.lifecycle import Journal, can_write
 
 
+@pytest.mark.slow
 def test_an_unreachable_new_voter_stays_a_learner() -> None:
     """It became a voter immediately. In a cluster of one, nothing was committed any more."""
 
@@ -44,6 +45,7 @@ def test_an_unreachable_learner_is_not_promoted() -> None:
     simulate(scenario, machine=Journal)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transition", ["EXPLICIT", "IMPLICIT"])
 def test_an_unreachable_voter_is_not_added_with_a_joint_configuration(transition: str) -> None:
     """The cluster could not commit the end of the joint configuration."""

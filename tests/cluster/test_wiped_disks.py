@@ -18,6 +18,8 @@ from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside
 from tests.support.simulation import simulated
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _no_store_ids_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -110,7 +112,6 @@ async def test_a_member_keeps_acknowledged_writes_that_an_old_disk_has_lost(
         await asyncio.wait_for(member.outcome(), 60)
 
 
-@pytest.mark.slow
 @simulated(0)
 async def test_store_ids_are_exchanged_after_a_partition_at_startup(
     cluster: SimulatedCluster,

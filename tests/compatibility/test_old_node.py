@@ -25,6 +25,8 @@ from tests.compatibility.archives import data_of, node_options, unpack
 from tests.compatibility.programs import Words
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.usefixtures("no_listening")
+
 
 def last_request(files: Path) -> bytes:
     """Return the last request of the old client."""

@@ -15,7 +15,7 @@ from tests.compatibility.archives import data_of, node_options, restore, unpack
 from tests.compatibility.programs import Words
 from tests.support.ports import free_address
 
-pytestmark = [pytest.mark.real, pytest.mark.usefixtures("same_machine")]
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("no_listening", "same_machine")]
 
 TOO_OLD = ["39b6a870-plain", "39b6a870-objects", "43744919-plain", "43744919-objects"]
 ADD_ONS = ["3d402f6f-objects", "3b157f8d-objects", "54fb413d-objects", "54fb413d-objects-snapshot"]
@@ -34,6 +34,7 @@ def contents(directory):
     return {p.name: p.read_bytes() for p in paths if p.is_file() and not p.name.endswith("lock")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("folder", "source"),
     [
@@ -68,6 +69,7 @@ async def test_the_advice_for_older_data_works(folder, tmp_path):
         assert json.loads(await raft.query(b"")) == ["ann", "bob", "new"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["crashed", "backup"])
 @pytest.mark.parametrize("folder", ADD_ONS)
 async def test_the_data_of_an_add_on_is_refused(folder, source, tmp_path):
@@ -80,6 +82,7 @@ async def test_the_data_of_an_add_on_is_refused(folder, source, tmp_path):
         assert source == "backup" or log._contents.format_version == 1
 
 
+@pytest.mark.slow
 async def test_a_client_cannot_make_a_state_look_like_that_of_an_add_on(tmp_path):
     class Register(Words):
         def snapshot(self):

@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 def test_dir_lists_the_names_that_are_not_imported_yet() -> None:
     check = "import raftify; assert set(dir(raftify)) >= set(raftify.__all__)"
     subprocess.run([sys.executable, "-c", check], check=True)

@@ -16,6 +16,7 @@ from tests.support.ports import free_address
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.slow
 async def test_a_client_does_not_write_to_another_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTIFY_CLUSTER_ID", "shop")
     address, bank = free_address(), Config(cluster_id="bank")
@@ -44,6 +45,7 @@ async def name_after_start(directory: Path, address: str) -> str:
         return (await client.get_cluster_view()).cluster_id
 
 
+@pytest.mark.slow
 async def test_a_node_takes_the_name_unless_its_log_has_the_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -85,6 +85,7 @@ def test_unreadable_files(authority: Authority, tmp_path: Path) -> None:
     assert f"tls: cannot read key {tmp_path / 'key'}: No such file" in text
 
 
+@pytest.mark.slow
 def test_files_in_another_format(authority: Authority, tmp_path: Path) -> None:
     der = tmp_path / "cert.der"
     der.write_bytes(b"0\x82\x01\xff")

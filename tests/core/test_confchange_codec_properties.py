@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
+import pytest
 from google.protobuf.message import DecodeError, Message
 from hypothesis import given
 from hypothesis import strategies as st
@@ -27,6 +28,9 @@ from raftify.core.types import (
 )
 from raftify.errors import MalformedMessage
 from raftify.wire import eraftpb_pb2 as epb
+
+pytestmark = pytest.mark.slow
+
 
 # Values around each length of a varint.
 UINT64 = st.one_of(

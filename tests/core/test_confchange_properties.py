@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import chain, combinations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +13,9 @@ from raftify.core.status import describe_configuration
 from raftify.core.tracker import ProgressTracker
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfState
 from raftify.errors import ConfChangeRejected
+
+pytestmark = pytest.mark.slow
+
 
 IDS = range(1, 7)
 SINGLES = st.builds(

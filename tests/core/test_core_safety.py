@@ -372,6 +372,7 @@ class Cluster:
             assert self.nodes[node_id].history == newest.history
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_safety_properties_hold_and_the_cluster_recovers(seed: int) -> None:
     cluster = Cluster(seed)

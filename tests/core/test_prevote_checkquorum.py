@@ -118,6 +118,7 @@ def test_the_response_to_an_old_pre_vote_request_has_the_current_term() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_rolling_upgrade_to_pre_vote() -> None:
     """hashicorp/raft#530: two nodes use pre-vote and one does not.
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from raftify.core.progress import Inflights, Progress, ProgressState
 from raftify.core.types import INVALID_INDEX
+
+pytestmark = pytest.mark.slow
+
 
 INDICES = st.integers(min_value=0, max_value=12)
 
@@ -67,7 +71,7 @@ class InflightsModel(RuleBasedStateMachine):
         assert self.window.capacity == self.capacity
 
 
-TestInflightsModel = InflightsModel.TestCase
+TestInflightsModel = pytest.mark.slow(InflightsModel.TestCase)
 TestInflightsModel.settings = settings(max_examples=60)
 
 
@@ -134,7 +138,7 @@ class ProgressInvariants(RuleBasedStateMachine):
             assert progress.is_paused()
 
 
-TestProgressInvariants = ProgressInvariants.TestCase
+TestProgressInvariants = pytest.mark.slow(ProgressInvariants.TestCase)
 TestProgressInvariants.settings = settings(max_examples=60)
 
 

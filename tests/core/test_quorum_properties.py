@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import combinations, product
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,9 @@ from raftify.core.quorum import (
     MajorityConfig,
     VoteResult,
 )
+
+pytestmark = pytest.mark.slow
+
 
 IDS = st.integers(min_value=1, max_value=7)
 CONFIGS = st.frozensets(IDS, max_size=5).map(MajorityConfig)

@@ -123,6 +123,7 @@ def test_find_conflict_by_term_after_a_snapshot() -> None:
     assert log.find_conflict_by_term(2, 3) == (2, 0)
 
 
+@pytest.mark.slow
 def test_find_conflict_by_term_uses_a_binary_search(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reading the term of every entry would take seconds for a long uncommitted log."""
     log = log_of(1, *[2] * 100_000)

@@ -33,6 +33,7 @@ def append_only_at(network: Network, follower: int) -> None:
     network.recover()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("ahead", [0, 2, 3])
 @pytest.mark.parametrize("is_simultaneous", [False, True])

@@ -7,6 +7,8 @@ import pytest
 from scripts.docs_site.docstrings import convert, invalid_items
 from scripts.docs_site.tasks import by_task
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_member_without_a_task_is_refused() -> None:
     assert by_task(["propose_many", "propose"])["Write"] == ["propose", "propose_many"]

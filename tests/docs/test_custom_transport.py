@@ -18,7 +18,7 @@ from tests.support.pages import DOCS
 from tests.support.ports import free_ports
 from tests.support.programs import program, read_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(180)]
 
 #: The default limit of aiohttp and of httpx.
 POOL_CONNECTIONS = 100

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.support.pages import DOCS
+
+pytestmark = pytest.mark.slow
+
 
 ROOT = DOCS.parent
 FOLDERS = ("benchmarks", "deploy", "docs", "examples", "protos", "raftify", "scripts", "tests")

@@ -20,7 +20,7 @@ from tests.support.pages import DOCS
 from tests.support.ports import free_address, free_ports
 from tests.support.programs import program, read_until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 COUNTER = str(Path(__file__).with_name("counter_node.py"))
 

@@ -20,6 +20,9 @@ from tests.docs.page_programs import run_curl
 from tests.support.ports import free_port_pair
 from tests.support.programs import program, read_until
 
+pytestmark = pytest.mark.slow
+
+
 #: A part of the expected response to each curl command, in the order of the README.
 RESPONSES = {
     "memstore": ["apple", "apple", '"is_leader": '],

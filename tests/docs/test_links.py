@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from examples.support.children import TOP
 from tests.docs.quotations import check_names
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_architecture_page_names_existing_files_and_functions() -> None:

@@ -25,6 +25,9 @@ from raftify.wire.raft_service_pb2 import Empty, ProposeArgs, QueryRequest, Wait
 from raftify.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
 SERVER, PROPOSE, REPEAT = re.findall(r"(?s)```python\n(.*?)```", PAGE)
 INCREMENT = b'{"Increment":{}}'

@@ -27,6 +27,9 @@ from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.docs.pages.blocks import blocks_of
 from tests.support.pages import DOCS
 
+pytestmark = pytest.mark.slow
+
+
 Cluster = SimulatedCluster[Any]
 Scenario = Callable[[Cluster], Awaitable[None]]
 

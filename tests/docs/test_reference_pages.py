@@ -11,6 +11,9 @@ import pytest
 from raftify import Config
 from tests.docs.quotations import check_command_lines, check_messages
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = [
     *(page for page in ROOT.glob("*.md") if page.name != "CHANGELOG.md"),

@@ -22,6 +22,9 @@ from tests.support.machines import Tally
 from tests.support.pages import DOCS
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.slow
+
+
 GUIDE = DOCS / "operations/security.md"
 
 

@@ -15,6 +15,9 @@ from tests.docs.pages.blocks import blocks_of
 from tests.support.cli_process import CliProcess, Servers
 from tests.support.pages import DOCS
 
+pytestmark = pytest.mark.slow
+
+
 LARGE = 2_000_000
 FILL = f"""
 WITH RECURSIVE n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 900)

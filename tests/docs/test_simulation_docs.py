@@ -11,6 +11,9 @@ import pytest
 
 from raftify.testing.simulation import InvariantFailure
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Path(__file__).resolve().parents[2] / "docs/state-machines/testing.md"
 
 

@@ -11,6 +11,8 @@ from pygments.lexers.shell import BashSessionLexer
 from scripts.docs_site.sessions import SessionLexer, copied_texts, omit_line_ends
 from tests.docs.pages.blocks import PAGES, blocks_of
 
+pytestmark = pytest.mark.slow
+
 
 def copy_of(text: str, lexer: Lexer) -> tuple[str, str]:
     """Return the commands and the copied text of a block, from HTML like that of Sphinx."""

@@ -15,7 +15,7 @@ from tests.support.ports import free_address
 
 DOCS = Path(__file__).resolve().parents[2] / "docs/state-machines"
 
-pytestmark = pytest.mark.timeout(200)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 
 
 def snippets(page: str) -> list[str]:

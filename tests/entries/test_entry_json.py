@@ -208,6 +208,7 @@ def test_the_leader_refuses_an_entry_whose_check_would_take_long(count: int) -> 
         admission.admit(template % (b"{}," * count))
 
 
+@pytest.mark.slow
 def test_only_the_values_of_an_entry_count_for_its_limit() -> None:
     kind = release(("texts", list[list[str]]))
     data = kind('":[{' * 100_000, [[":"]] * 29_000).encode()

@@ -33,6 +33,7 @@ Row = make_dataclass("Row", [*((k, type(v)) for k, v in SEVEN.items()), ("g", in
 Model = create_model("Row", **{k: (type(v), ...) for k, v in SEVEN.items()}, g=(int, 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hint", "value"),
     [
@@ -56,6 +57,7 @@ def test_usual_large_entries_fit_in_each_spelling_and_in_a_rollout(hint: Any, va
     assert decoder_of(new).decode_query(data).value == value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hint", "value"),
     [
@@ -147,6 +149,7 @@ class Sizes(DataclassStateMachine):
         return len(entry.data)
 
 
+@pytest.mark.slow
 @simulated(machine=Sizes)
 async def test_four_mib_of_bytes_fit_and_a_refusal_names_the_cause(
     cluster: SimulatedCluster,

@@ -17,12 +17,16 @@ from typing import Any, Final, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, create_model
 
 from raftify import AbstractLogEntry, ConfigError
 from raftify.entries.encoding import EntryAdmission
+
+pytestmark = pytest.mark.slow
+
 
 OLD, NEW = 0, 1
 

@@ -91,6 +91,7 @@ TYPES: list[tuple[Any, list[object]]] = [
 ]
 
 
+@pytest.mark.slow
 def test_the_leader_admits_exactly_what_the_member_can_read() -> None:
     releases = [(release(("value", kind)), values) for kind, values in TYPES]
     outcomes = []

@@ -250,6 +250,7 @@ def test_no_member_changes_a_value(kind: Any) -> None:
         decode(template % b"A")
 
 
+@pytest.mark.slow
 def test_a_program_without_models_does_not_import_pydantic() -> None:
     program = """if True:
         import dataclasses, sys, raftify
@@ -293,6 +294,7 @@ class Shop(AbstractStateMachine):
         self.item = json_result_codec(Item | None)[1](data)
 
 
+@pytest.mark.slow
 @simulated(machine=Shop)
 async def test_models_work_on_each_node_and_in_a_replay(cluster: SimulatedCluster) -> None:
     assert await cluster.client().propose(Patch()) == Delete("none")

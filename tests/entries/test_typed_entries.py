@@ -121,6 +121,7 @@ class AsyncStore(Store):
 Cluster = SimulatedCluster[Store]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Store, AsyncStore])
 @simulated(0)
 async def test_each_caller_gets_the_declared_type(cluster: Cluster, machine: type[Store]) -> None:
@@ -155,6 +156,7 @@ async def test_the_outcomes_of_many_entries_are_separate(cluster: Cluster) -> No
     assert outcomes[3:] == [None, ["a"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", [*map(Wrong, WRONG_RESULTS), Undeclared(is_text=True)])
 @simulated(machine=Store)
 async def test_a_wrong_result_stops_no_node(cluster: Cluster, entry: Wrong | Undeclared) -> None:
@@ -167,6 +169,7 @@ async def test_a_wrong_result_stops_no_node(cluster: Cluster, entry: Wrong | Und
     assert [node.machine.wrong for node in cluster.running()] == [applied] * 3
 
 
+@pytest.mark.slow
 @simulated(machine=Store)
 async def test_a_pending_apply_has_the_decoded_result(cluster: Cluster) -> None:
     await cluster.wait_applied()
@@ -205,6 +208,7 @@ class Localizer(Tally):
         return await self.apply(query)
 
 
+@pytest.mark.slow
 @simulated(machine=Localizer)
 async def test_a_local_time_works_in_the_repeated_hour(
     cluster: SimulatedCluster[Localizer],

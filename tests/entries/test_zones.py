@@ -167,6 +167,7 @@ class Calendar(DataclassStateMachine):
         return query.at + timedelta(weeks=1)
 
 
+@pytest.mark.slow
 @simulated(machine=Calendar)
 async def test_a_week_later_is_the_same_hour_on_each_member(cluster: SimulatedCluster) -> None:
     expected = Calendar().apply(NextWeek(NINE))
@@ -200,6 +201,7 @@ async def test_a_member_without_these_rules_pauses_and_names_the_zone(
             await cluster.client().propose(b'{"NextWeek":{"at":"%b"}}' % TEXT.encode())
 
 
+@pytest.mark.slow
 @simulated(machine=Calendar)
 async def test_a_member_without_the_zone_also_pauses_at_a_copy_of_the_state(
     cluster: SimulatedCluster,

@@ -15,6 +15,8 @@ from benchmarks.peers.report import Report
 from benchmarks.process import ELECTION_TICK_VARIABLE
 from tests.support.programs import names_in, needs_proc, processes_of, program
 
+pytestmark = pytest.mark.slow
+
 
 def saved_run(tmp_path: Path) -> Path:
     (path,) = (tmp_path / "results").glob("*.json")
@@ -78,7 +80,6 @@ async def test_the_downtimes_are_measured_without_missing_peers(tmp_path: Path) 
 
 
 @pytest.mark.real
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 @needs_proc
 async def test_a_machine_is_lost_in_network_namespaces(tmp_path: Path) -> None:

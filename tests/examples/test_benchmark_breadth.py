@@ -8,6 +8,8 @@ import pytest
 
 from tests.support.programs import names_in, needs_proc, processes_of, program
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.real
 @pytest.mark.timeout(120)

@@ -17,6 +17,8 @@ from benchmarks.peers.report import FLUSH, WRITE, Sample
 from benchmarks.systems.catalog import LIBRARIES, TYPED, System
 from tests.support.programs import names_in
 
+pytestmark = pytest.mark.slow
+
 
 def rounds(system: System, in_flight: int, *values: float) -> list[Sample]:
     names = (RATE, P50, P99, LEADER_CPU, FOLLOWER_CPU)

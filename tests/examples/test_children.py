@@ -13,7 +13,7 @@ import pytest
 from examples.support.children import Child, ChildFailed, Children, free_ports
 from tests.support.programs import program, wait_for_exit
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 CHILD = "tests.examples.echo_child"
 

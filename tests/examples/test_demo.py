@@ -21,6 +21,9 @@ from tests.support.programs import (
     wait_for_exit,
 )
 
+pytestmark = pytest.mark.slow
+
+
 NODES = (1, 2, 3)
 
 

@@ -17,7 +17,7 @@ from examples.kvstore.client import (
 from tests.examples.kvstore_node import KvNode, client_of, cluster_of
 from tests.examples.web_node import LONG_TICK
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(300)]
 
 
 async def test_the_client_writes_reads_and_changes_the_membership(tmp_path: Path) -> None:

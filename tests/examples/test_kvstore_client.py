@@ -14,7 +14,7 @@ from examples.kvstore.client import KvClient, KvOutcomeUnknown, KvRejected, KvUn
 from examples.kvstore.responses import LEADER_HEADER
 from tests.support.ports import free_ports
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 SESSION = (200, {"session": 7})
 WRITTEN = (200, {"value": "v"})

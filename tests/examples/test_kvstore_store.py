@@ -18,6 +18,8 @@ from examples.kvstore.web import KvApi
 from examples.support.children import TOP
 from raftify import Raft
 
+pytestmark = pytest.mark.slow
+
 
 async def put(store: KvStore, kind: Any, key: str = "k", value: str = "", **more: int) -> Any:
     return await store.apply(Command(kind, key, value, **more))

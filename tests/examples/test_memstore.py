@@ -63,6 +63,7 @@ async def test_administration_over_http(nodes: list[MemstoreNode]) -> None:
     await nodes[2].put("k", "w")
 
 
+@pytest.mark.slow
 async def test_errors_have_a_json_body_and_a_status(tmp_path: Path) -> None:
     async with MemstoreNode(tmp_path) as node:
         await node.start()
@@ -84,6 +85,7 @@ async def test_errors_have_a_json_body_and_a_status(tmp_path: Path) -> None:
         await node.put("k", "v")
 
 
+@pytest.mark.slow
 async def test_a_further_node_joins_and_exits_when_it_leaves(
     nodes: list[MemstoreNode], tmp_path: Path
 ) -> None:
@@ -101,6 +103,7 @@ async def test_a_further_node_joins_and_exits_when_it_leaves(
         assert sorted(await node.json("GET", "/peers")) == ["1", "2", "3"]
 
 
+@pytest.mark.slow
 async def test_signals_stop_a_node_without_errors(tmp_path: Path) -> None:
     async with MemstoreNode(tmp_path) as node:
         await node.start(*LONG_TICK)
@@ -112,6 +115,7 @@ async def test_signals_stop_a_node_without_errors(tmp_path: Path) -> None:
             assert await node.get("k") == number.name
 
 
+@pytest.mark.slow
 async def test_a_node_that_cannot_start_reports_one_line_and_does_not_join(
     nodes: list[MemstoreNode], tmp_path: Path
 ) -> None:
@@ -131,6 +135,7 @@ async def test_a_node_that_cannot_start_reports_one_line_and_does_not_join(
     assert sorted(await running.json("GET", "/peers")) == ["1", "2", "3"]
 
 
+@pytest.mark.slow
 async def test_invalid_bytes_stop_no_node(nodes: list[MemstoreNode]) -> None:
     async with create_client(nodes[1].raft_addr, timeout=30) as client:
         with pytest.raises(UnsupportedCommand):
@@ -140,6 +145,7 @@ async def test_invalid_bytes_stop_no_node(nodes: list[MemstoreNode]) -> None:
         assert await node.get("k") == "still running"
 
 
+@pytest.mark.slow
 async def test_followers_restart_while_the_first_node_is_down(tmp_path: Path) -> None:
     async with cluster_of_three(tmp_path) as (first, second, third):
         await third.put("old", "1")
@@ -153,6 +159,7 @@ async def test_followers_restart_while_the_first_node_is_down(tmp_path: Path) ->
         assert sorted(await first.json("GET", "/peers")) == ["1", "2", "3"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

@@ -13,6 +13,9 @@ import pytest
 from examples.support.children import TOP
 from tests.support.programs import names_in
 
+pytestmark = pytest.mark.slow
+
+
 SCRIPTS = sorted((TOP / "examples").glob("*/test-cluster.sh"))
 
 

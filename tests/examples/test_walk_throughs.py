@@ -17,7 +17,7 @@ from examples.support.program import RAFT_PORT_OFFSET, default_raft_addr
 from tests.support.ports import free_port_pair
 from tests.support.programs import end, program, read_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(180)]
 
 IDS = (1, 2, 3)
 

@@ -13,7 +13,7 @@ from tests.examples.kvstore_node import KvNode
 from tests.examples.memstore_node import MemstoreNode
 from tests.examples.web_node import WebNode
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(autouse=True, params=["RAFTIFY_SECRET", "RAFTIFY_SECRET_FILE"])

@@ -36,6 +36,7 @@ def without_header(data):
     return data_for_display(Entry(data=data))
 
 
+@pytest.mark.slow
 @given(times, deltas, owners, st.booleans(), st.binary(max_size=20))
 def test_a_batch_is_translated_with_any_clock_and_any_owner(time, delta, owner, flag, data):
     headers = EarlyHeaders()
@@ -46,6 +47,7 @@ def test_a_batch_is_translated_with_any_clock_and_any_owner(time, delta, owner, 
     assert without_header(first) == without_header(second) == data
 
 
+@pytest.mark.slow
 @given(times, st.integers(1, 10**12), owners, st.binary(max_size=20), st.booleans())
 def test_a_later_batch_stays_unchanged(time, delta, owner, data, follows_early):
     headers = EarlyHeaders()

@@ -118,6 +118,7 @@ def test_concurrent_registrations_replace_old_sessions(monkeypatch: pytest.Monke
     assert all(log.call(ANN, session, 0) for session in new)
 
 
+@pytest.mark.slow
 def test_a_new_session_outlasts_thousands_of_registrations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "_MAX_SLOTS", 40_000)  # the owner has half; a new session takes 4
     log = Log()
@@ -165,6 +166,7 @@ def test_the_memory_stays_below_the_limit(
     assert used < 320 * slots
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_members_agree_despite_snapshots(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(sessions, "_MAX_SLOTS", 70)

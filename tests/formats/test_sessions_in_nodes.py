@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.inspection import inside
 from tests.support.machines import Tally
@@ -11,6 +13,7 @@ from tests.support.old_sessions import append_old_entries, open_old_session, req
 from tests.support.simulation import follower, simulated, tally
 
 
+@pytest.mark.slow
 @simulated(snapshot_keep_entries=0)
 async def test_snapshots_contain_the_sessions(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
@@ -46,6 +49,7 @@ async def test_a_state_machine_with_applied_index_gets_no_duplicate(
     assert tally(node).counts == {"b": 1}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_repetition_of_a_failed_entry_is_skipped(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()

@@ -16,6 +16,8 @@ from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
 
+pytestmark = pytest.mark.slow
+
 
 class Revealing(Tally):
     def __repr__(self) -> str:

@@ -10,7 +10,7 @@ from raftify import AbstractLogEntry, create_client
 from raftify.health.report import LAST_ENTRIES
 from tests.support.local_cluster import LocalNode
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 class Number(AbstractLogEntry):

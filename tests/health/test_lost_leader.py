@@ -23,6 +23,9 @@ from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
 
+pytestmark = pytest.mark.slow
+
+
 #: Seconds. A longer downtime than `ORDINARY` shows that the election timeout has applied.
 FAST = 0.45
 ORDINARY = 0.8

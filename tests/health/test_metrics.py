@@ -100,6 +100,7 @@ async def test_all_wait_conditions(tmp_path: Path) -> None:
         assert (await wait.members([3, 2, 1], learners=[])).membership.is_member(2)
 
 
+@pytest.mark.slow
 async def test_a_wait_ends_at_its_deadline_and_when_the_node_stops(node: LocalNode) -> None:
     with pytest.raises(DeadlineExceeded, match="applying entry 1000 did not happen within"):
         await node.raft.wait(0.05).applied_index_at_least(1000)
@@ -114,6 +115,7 @@ async def test_a_wait_ends_at_its_deadline_and_when_the_node_stops(node: LocalNo
         await waiting
 
 
+@pytest.mark.slow
 async def test_watch_returns_each_change(node: LocalNode) -> None:
     await node.raft.read_index()
     seen: list[Metrics] = []
@@ -135,6 +137,7 @@ async def test_watch_returns_each_change(node: LocalNode) -> None:
     assert [m.applied for m in seen] == sorted(m.applied for m in seen)
 
 
+@pytest.mark.slow
 async def test_a_slow_watcher_receives_only_the_latest_metrics(node: LocalNode) -> None:
     await node.raft.read_index()
     watching = node.raft.watch(interval=0)

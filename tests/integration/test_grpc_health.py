@@ -22,7 +22,7 @@ from raftify.transport.connection.authority import Authority
 from raftify.transport.connection.tls import channel_credentials
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 async def test_the_official_client_checks_and_watches() -> None:

@@ -17,7 +17,7 @@ from raftify.config.secret import generate_secret
 from tests.integration import instrumented_program
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 SECRET = generate_secret()
 

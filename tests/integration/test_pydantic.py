@@ -7,6 +7,8 @@ from pydantic import TypeAdapter
 
 from raftify import ClusterJoinTicket, Membership, Metrics, TlsConfig
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("kind", [ClusterJoinTicket, Membership, Metrics, TlsConfig])
 def test_pydantic_resolves_the_hints_of_a_public_dataclass(kind: type) -> None:

@@ -9,6 +9,8 @@ from sqlmodel import Field, Relationship, Session, SQLModel, create_engine
 from raftify import AbstractLogEntry, ConfigError
 from raftify.entries.typed import result_codec
 
+pytestmark = pytest.mark.slow
+
 
 class Team(SQLModel, table=True):
     id: int | None = Field(default=None, primary_key=True)

@@ -23,7 +23,7 @@ def promises() -> list[str]:
 def test_each_fault_matches_the_source() -> None:
     faults = load()
     assert len({fault.name for fault in faults}) == len(faults) > 0
-    assert {fault.run for fault in faults if not fault.tests} == KINDS.keys()
+    assert {fault.run for fault in faults if fault.run} == KINDS.keys()
     for fault in faults:
         fault.modified_sources(ROOT)
 

@@ -23,6 +23,9 @@ from tests.lint.public_names import (
     private_imports,
 )
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

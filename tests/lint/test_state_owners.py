@@ -4,8 +4,13 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 import raftify
 from raftify.node.shared import state
+
+pytestmark = pytest.mark.slow
+
 
 PACKAGE = Path(raftify.__file__).parent
 FOLDERS = ["api", "cluster", "health", "node", "server"]

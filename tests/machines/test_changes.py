@@ -156,6 +156,7 @@ def mutable_objects(value):
     return own + [each for part in parts for each in mutable_objects(part)]
 
 
+@pytest.mark.slow
 @given(VALUES, SINGLES, st.data())
 def test_a_note_of_a_small_state_invents_no_change_and_misses_none(value, key, data):
     state = Anything([value, dict.fromkeys(range(200))])
@@ -170,6 +171,7 @@ def test_a_note_of_a_small_state_invents_no_change_and_misses_none(value, key, d
     assert find_change() == "root"
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_a_copy_is_equal_and_shares_no_mutable_object(value):
     state = Anything(deepcopy(value))

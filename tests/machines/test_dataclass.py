@@ -133,6 +133,7 @@ def assert_restored_exactly(value: object) -> None:
     assert (machine.digest(), machine.dump()) == (copy.digest(), copy.dump())
 
 
+@pytest.mark.slow
 def test_each_type_is_restored_exactly() -> None:
     for value in [*SCALARS, *STRUCTURES, 10**5000, ["a line has fewer values"] * 25_000]:
         assert_restored_exactly(value)
@@ -155,6 +156,7 @@ def random_value(random: Random, made: list[Any], depth: int) -> Any:
     return made[-1]
 
 
+@pytest.mark.slow
 def test_random_graphs_are_restored_exactly() -> None:
     for seed in range(300):
         assert_restored_exactly(random_value(Random(seed), [], 5))
@@ -193,6 +195,7 @@ def test_a_refusal_has_the_path_to_the_value(value: object) -> None:
         Holder({"bob": 1, "ann": Account(0, [0, value])}).snapshot()
 
 
+@pytest.mark.slow
 def test_the_digest_ignores_the_order_of_a_dict_and_finds_a_few_wrong_records() -> None:
     records = {f"k{n}": Account(n) for n in range(20_000)}
     machine, reordered = Holder(records), Holder(dict(reversed(records.items())))
@@ -208,6 +211,7 @@ def test_the_digest_ignores_the_order_of_a_dict_and_finds_a_few_wrong_records() 
     assert machine.dump() != reordered.dump()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", [0, 5])
 def test_the_digest_visits_a_shared_object_only_a_few_times(index: int) -> None:
     def with_stages(first: int) -> Holder:
@@ -225,6 +229,7 @@ def test_the_digest_visits_a_shared_object_only_a_few_times(index: int) -> None:
     assert machine.digest() == restored.digest() != with_stages(2).digest()
 
 
+@pytest.mark.slow
 def test_large_values_give_short_lines_and_a_short_digest() -> None:
     """One call converts a line, and other threads wait for that call."""
     machine = Holder([str(number) * 100_000 for number in range(100)])
@@ -232,6 +237,7 @@ def test_large_values_give_short_lines_and_a_short_digest() -> None:
     assert len(machine.digest()) < 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [Holder.snapshot, Holder.digest, Holder.dump])
 def test_no_memory_waits_for_the_garbage_collector(method: Callable[[Holder], object]) -> None:
     """A full collection is rare in a large state, so the memory of many calls would add up."""
@@ -351,6 +357,7 @@ def moved(source: Any, kind: Any) -> Any:
     return target
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "addition", "use"),
     [

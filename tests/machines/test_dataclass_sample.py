@@ -70,6 +70,7 @@ KEYS: dict[str, Callable[[int], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", KEYS.values(), ids=KEYS)
 def test_a_round_ignores_the_order_of_dicts_and_reaches_each_key(key: Callable[[int], Any]) -> None:
     def build(seed: int) -> State:
@@ -106,6 +107,7 @@ SHAPES: dict[str, Callable[[int], Any]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES)
 def test_a_round_reaches_each_part(shape: Callable[[int], Any]) -> None:
     leader = State(shape(0))
@@ -113,6 +115,7 @@ def test_a_round_reaches_each_part(shape: Callable[[int], Any]) -> None:
     assert not round_agrees(leader, State(shape(1)))
 
 
+@pytest.mark.slow
 def test_a_round_ends_and_misses_no_key_while_others_come_and_go(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -130,6 +133,7 @@ def test_a_round_ends_and_misses_no_key_while_others_come_and_go(
     assert seen >= state.root.keys() & range(8_000)
 
 
+@pytest.mark.slow
 def test_the_next_leader_continues_the_round() -> None:
     first, second = State([0] * 10_000), State([0] * 10_000)
     second.root[100] = 1
@@ -160,6 +164,7 @@ def test_keys_that_a_sample_cannot_name_cause_no_alarm() -> None:
     assert round_agrees(restored, build())
 
 
+@pytest.mark.slow
 def test_a_release_with_further_fields_and_classes_causes_no_alarm() -> None:
     def release(*added: Any) -> Any:
         key = make_dataclass("Key", [("number", int), *added[:1]], frozen=True)

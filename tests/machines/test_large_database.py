@@ -12,6 +12,9 @@ import pytest
 from raftify import AbstractLogEntry, Config, LmdbStorage, Raft, SqliteStateMachine
 from tests.support.ports import free_address
 
+pytestmark = pytest.mark.slow
+
+
 GB = 10**9
 
 

@@ -190,6 +190,7 @@ def test_a_generic_model_needs_its_arguments_in_a_type_hint() -> None:
         machine(Page[Home], Page[int](items=[1])).write_snapshot(BytesIO())
 
 
+@pytest.mark.slow
 def test_a_release_can_add_fields_with_constant_defaults() -> None:
     old: Any = create_model("Item", name=(str, ...))
     new: Any = create_model(
@@ -243,6 +244,7 @@ def test_a_model_can_replace_a_dataclass() -> None:
     )
 
 
+@pytest.mark.slow
 def test_samples_find_a_difference_under_a_key_that_is_a_model() -> None:
     hint = dict[Home, User]
     ann = user()
@@ -291,6 +293,7 @@ def test_pydantic_is_not_imported() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["2027-01-01T00:00:00Z", "2027-01-01T00:00:00+05:30"])
 def test_a_snapshot_holds_a_time_that_pydantic_has_parsed(text: str) -> None:
     kind = make_dataclass(

@@ -124,6 +124,7 @@ ALLOWED: list[tuple[Step, ...]] = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_a_restart_or_a_restore_changes_no_effect(tmp_path: Path) -> None:
     steady, restored = Sql(), Sql()
     for index, steps in enumerate(ALLOWED):
@@ -288,6 +289,7 @@ def test_a_forgotten_cursor_of_apply_does_not_block_later_entries() -> None:
     machine.run("DROP TABLE stamped")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_old_reader", [False, True])
 def test_a_snapshot_has_the_state_of_its_beginning(tmp_path: Path, has_old_reader: bool) -> None:
     machine, copy, file = Sql(tmp_path / "db"), Sql(), BytesIO()
@@ -326,6 +328,7 @@ def test_each_connection_that_can_make_a_checkpoint_syncs_it(tmp_path: Path) -> 
     finish()
 
 
+@pytest.mark.slow
 def test_another_program_can_read_after_a_snapshot(tmp_path: Path) -> None:
     """If this process had lost its locks, the other one would delete the WAL."""
     machine = Sql(tmp_path / "db")
@@ -408,6 +411,7 @@ def test_a_changed_schema_is_refused(tmp_path: Path) -> None:
         Edited().restore(Sql().snapshot())
 
 
+@pytest.mark.slow
 def test_the_digest_finds_a_difference_in_a_large_table() -> None:
     first, second = Sql(), Sql()
     for machine in (first, second):
@@ -422,6 +426,7 @@ def test_the_digest_finds_a_difference_in_a_large_table() -> None:
     assert 0 < sum(map(differs, range(1, 101))) < 100
 
 
+@pytest.mark.slow
 def test_the_files_are_closed_without_a_call(tmp_path: Path) -> None:
     machine = Sql(tmp_path / "db")
     machine.run("SELECT date(0)")
@@ -432,6 +437,7 @@ def test_the_files_are_closed_without_a_call(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["db"]
 
 
+@pytest.mark.slow
 def test_an_older_object_for_the_same_file_does_not_release_the_locks(tmp_path: Path) -> None:
     older, machine = Sql(tmp_path / "db"), Sql(tmp_path / "db")
     older.applied_index()
@@ -454,6 +460,7 @@ def test_decode_does_not_use_the_file_of_a_node(tmp_path: Path) -> None:
     assert Fixed.decode(data).dump() == Sql().dump() != machine.dump()
 
 
+@pytest.mark.slow
 def test_a_full_disk_during_a_restore_keeps_the_state() -> None:
     machine, large = Sql(), Sql()
     machine.run("SELECT 1")
@@ -478,6 +485,7 @@ def largest_file(size: int) -> Iterator[None]:
 
 
 # The small entry fails in its commit. The large one exceeds the cache, and fails in a statement.
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100_000, 5_000_000])
 def test_a_disk_that_fills_while_the_wal_grows_keeps_the_entries_and_the_snapshot(
     tmp_path: Path, size: int
@@ -503,6 +511,7 @@ def test_a_disk_that_fills_while_the_wal_grows_keeps_the_entries_and_the_snapsho
 
 
 # With space for all of the snapshot, only the WAL is too large, because its pages have headers.
+@pytest.mark.slow
 @pytest.mark.parametrize(("share", "error"), [(0.5, OSError), (1, StorageError)])
 def test_a_restore_can_be_repeated_after_its_copy_or_its_wal_has_filled_the_disk(
     tmp_path: Path, share: float, error: type[Exception]

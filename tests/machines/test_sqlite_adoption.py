@@ -112,6 +112,7 @@ def test_an_old_invalid_foreign_key_fails_no_migration(tmp_path: Path) -> None:
     assert machine.run("SELECT size FROM beds") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [ROWS, "INSERT INTO notes VALUES ('only this')"])
 def test_no_snapshot_replaces_the_rows(tmp_path: Path, rows: str) -> None:
     before = bring(tmp_path / "db", f"{TABLES}; {rows}")
@@ -166,6 +167,7 @@ class Bringing(Statements):
         return super().applied_index()
 
 
+@pytest.mark.slow
 @simulated(1, machine=Statements)
 async def test_a_node_with_a_file_stops_at_a_join_and_the_cluster_continues(
     cluster: Cluster,
@@ -186,6 +188,7 @@ async def test_a_node_with_a_file_stops_at_a_join_and_the_cluster_continues(
     assert node.machine.dump() == first.machine.dump()
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_a_list_of_machines_of_which_one_has_the_file_creates_no_cluster(
     cluster: Cluster,
@@ -202,6 +205,7 @@ class WithoutSchema(Statements):
     schema = ""
 
 
+@pytest.mark.slow
 @simulated(1, machine=WithoutSchema)
 async def test_a_new_member_needs_no_step_that_an_empty_database_cannot_run(
     cluster: Cluster,
@@ -223,6 +227,7 @@ async def test_a_new_member_needs_no_step_that_an_empty_database_cannot_run(
     assert "no such table" in creating.first_state_problem()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_start_from_a_snapshot_needs_no_step_and_replaces_no_file(tmp_path: Path) -> None:
     old = WithoutSchema()

@@ -78,6 +78,7 @@ async def assert_repaired(cluster: Cluster, node: SimulatedNode[Any], birds: byt
     assert Path(f"{node.machine.path}-damaged").exists()  # noqa: ASYNC240 - a simulation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["page", "key"])
 @pytest.mark.parametrize(("size", "leads"), [(1, True), (3, True), (3, False)])
 @simulated(0, machine=Birds)
@@ -93,6 +94,7 @@ async def test_an_entry_that_meets_damage_succeeds(
     await assert_repaired(cluster, node, b"tit")
 
 
+@pytest.mark.slow
 @simulated(machine=Birds)
 async def test_a_snapshot_of_a_damaged_file_fails_and_repairs_it(cluster: Cluster) -> None:
     leader = await add_birds(cluster)
@@ -105,6 +107,7 @@ async def test_a_snapshot_of_a_damaged_file_fails_and_repairs_it(cluster: Cluste
     await assert_repaired(cluster, leader, b"owl tit")
 
 
+@pytest.mark.slow
 @simulated(machine=Birds)
 async def test_a_query_that_meets_damage_repairs_it(cluster: Cluster) -> None:
     leader = await add_birds(cluster)
@@ -114,6 +117,7 @@ async def test_a_query_that_meets_damage_repairs_it(cluster: Cluster) -> None:
     await assert_repaired(cluster, leader, b"owl tit")
 
 
+@pytest.mark.slow
 @simulated(1, machine=Birds)
 async def test_a_start_replaces_a_file_that_cannot_be_opened(cluster: Cluster) -> None:
     node = await add_birds(cluster)
@@ -123,6 +127,7 @@ async def test_a_start_replaces_a_file_that_cannot_be_opened(cluster: Cluster) -
     await assert_repaired(cluster, node, b"owl tit")
 
 
+@pytest.mark.slow
 @simulated(machine=Birds)
 async def test_a_member_with_a_damaged_snapshot_copies_the_state_of_the_leader(
     cluster: Cluster,
@@ -134,6 +139,7 @@ async def test_a_member_with_a_damaged_snapshot_copies_the_state_of_the_leader(
     await assert_repaired(cluster, node, b"tit")
 
 
+@pytest.mark.slow
 @simulated(1, machine=Birds)
 async def test_damage_that_returns_at_once_causes_a_pause(cluster: Cluster) -> None:
     node = await add_birds(cluster)
@@ -168,6 +174,7 @@ def test_a_changed_function_or_collation_is_no_damage(tmp_path: Path) -> None:
     assert (machine._file.find_damage(), machine.state_corruption) == ("", "")
 
 
+@pytest.mark.slow
 @simulated(machine=Birds, snapshot_keep_entries=1)
 async def test_a_follower_without_space_for_a_restore_pauses_until_it_has_space(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
@@ -195,6 +202,7 @@ class SortedBirds(Birds):
         db.create_collation("human", lambda a, b: (a > b) - (a < b))
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_verify_finds_the_damage_that_an_earlier_release_has_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -66,6 +66,7 @@ async def happens(event: threading.Semaphore) -> None:
     assert await asyncio.to_thread(event.acquire, timeout=20)
 
 
+@pytest.mark.slow
 async def test_a_slow_query_delays_no_write_and_no_other_query(tmp_path: Path) -> None:
     async with running(tmp_path) as (raft, machine):
         slow = asyncio.create_task(raft.query(ENDLESS.encode(), timeout=60))
@@ -80,6 +81,7 @@ async def test_a_slow_query_delays_no_write_and_no_other_query(tmp_path: Path) -
         await happens(machine.ended)
 
 
+@pytest.mark.slow
 async def test_the_readers_are_limited_and_a_deadline_frees_one(tmp_path: Path) -> None:
     async with running(tmp_path) as (raft, machine):
         slow = []
@@ -99,6 +101,7 @@ async def test_the_readers_are_limited_and_a_deadline_frees_one(tmp_path: Path) 
             assert task.cancel()
 
 
+@pytest.mark.slow
 async def test_a_stop_interrupts_the_function_of_a_read(tmp_path: Path) -> None:
     async with running(tmp_path) as (raft, machine):
         slow = asyncio.create_task(raft.read(lambda m: m.query(ENDLESS.encode()), timeout=60))
@@ -107,6 +110,7 @@ async def test_a_stop_interrupts_the_function_of_a_read(tmp_path: Path) -> None:
         await slow
 
 
+@pytest.mark.slow
 @simulated(machine=Reports)
 async def test_queries_see_each_acknowledged_entry_and_no_failed_one(
     cluster: SimulatedCluster[Any],
@@ -189,6 +193,7 @@ def wal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "db-wal"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_view", [False, True])
 def test_a_read_ends_at_the_limit_of_the_wal(wal: Path, in_view: bool) -> None:
     machine, errors = Reports(wal.with_name("db")), list[type]()
@@ -223,6 +228,7 @@ async def test_the_wal_shrinks_after_a_read_without_a_further_entry(wal: Path) -
         await until(lambda: wal.stat().st_size == 0, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["machine.close(); thread.join()", "pass"])
 def test_the_end_of_the_database_or_the_process_interrupts_a_read(end: str) -> None:
     program = f"""

@@ -80,6 +80,7 @@ def small_samples(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sqlite_sample, "_BYTES", 100_000)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_samples")
 @pytest.mark.parametrize("name", TABLES)
 def test_a_round_reads_each_row(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,6 +100,7 @@ def test_a_round_reads_each_row(name: str, monkeypatch: pytest.MonkeyPatch) -> N
     assert any(equal.digest_of_sample(each) != other.digest_of_sample(each) for each in samples)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_samples")
 @pytest.mark.parametrize("name", [name for name in TABLES if name != "huge keys"])
 def test_the_cost_does_not_depend_on_the_size_of_the_table(name: str) -> None:
@@ -112,6 +114,7 @@ def test_the_cost_does_not_depend_on_the_size_of_the_table(name: str) -> None:
     assert steps(5_000) < 1.5 * steps(500)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["plain", "fts5", "contentless", "rtree"])
 def test_the_layout_of_the_file_and_of_indexes_does_not_count(name: str) -> None:
     table, key = TABLES[name]
@@ -123,6 +126,7 @@ def test_the_layout_of_the_file_and_of_indexes_does_not_count(name: str) -> None
     assert agree(filled(name, count=100), other)
 
 
+@pytest.mark.slow
 def test_a_small_database_is_compared_completely_each_time() -> None:
     script = "".join(f'CREATE TABLE "t""{number}" (v);' for number in range(60))
     script += f'{ROWS.format(2_000)} INSERT INTO "t""0" SELECT i FROM c'
@@ -131,6 +135,7 @@ def test_a_small_database_is_compared_completely_each_time() -> None:
     assert not any(agree(leader, follower) for _ in range(3))
 
 
+@pytest.mark.slow
 def test_many_tables_take_turns() -> None:
     script = "".join(f"CREATE TABLE t{number} (v);" for number in range(250))
     leader, follower = store(script), store(script)
@@ -140,6 +145,7 @@ def test_many_tables_take_turns() -> None:
         follower.apply(f"DELETE FROM {name}")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_samples")
 def test_the_next_leader_continues_a_round_that_new_rows_do_not_prolong() -> None:
     members = [filled("plain"), filled("plain", wrong=1)]

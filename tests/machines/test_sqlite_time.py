@@ -91,6 +91,7 @@ def test_an_entry_and_a_read_get_the_time_in_the_formats_of_sqlite(
         assert [*map(type, plain.execute(select).fetchone())] == [*map(type, expected)]
 
 
+@pytest.mark.slow
 def test_each_millisecond_arrives_unchanged(clock: FakeClock) -> None:
     machine = Sql()
     for milliseconds in range(1001, 2001):
@@ -400,6 +401,7 @@ def test_a_step_that_would_stop_new_members_is_refused_at_its_first_start(
     assert Sql(path).applied_index() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("clock")
 def test_a_backfill_gets_the_time_and_a_new_database_needs_none(tmp_path: Path) -> None:
     def guarded(machine: Any) -> None:

@@ -49,6 +49,7 @@ CALLS: dict[str, tuple[str, Call]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
 @pytest.mark.parametrize("name", CALLS)
 @simulated(machine=Machine, raft_config=FEW_HEARTBEATS)
@@ -80,6 +81,7 @@ async def test_a_burst_is_one_sample_and_each_error_counts(cluster: SimulatedClu
     assert value(raft, "call_errors_total", error="RejectEntry") == 20
 
 
+@pytest.mark.slow
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_the_measurements_of_members(cluster: SimulatedCluster) -> None:
     raft, slow = cluster.nodes[1].raft, cluster.nodes[3]
@@ -97,6 +99,7 @@ async def test_the_measurements_of_members(cluster: SimulatedCluster) -> None:
     slow.unstall()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_the_calls_of_a_client_count_once(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, Machine) as cluster:

@@ -49,6 +49,7 @@ async def test_other_web_sites_cannot_read_the_console(http: ClientSession) -> N
             await http.ws_connect("/live", headers=headers)
 
 
+@pytest.mark.slow
 async def test_pages_share_one_poller_that_stops_with_the_last(
     http: ClientSession, node: AsyncMock
 ) -> None:
@@ -75,6 +76,7 @@ async def test_the_console_learns_the_members_without_a_page(
             await node.closed.get()
 
 
+@pytest.mark.slow
 async def test_a_page_that_answers_pings_stays_open(
     http: ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -59,6 +59,7 @@ def single(address: str = "", **settings: Any) -> Raft[Counter]:
     return Raft.bootstrap(1, address or free_address(), MemStorage(), Counter(), Config(**settings))
 
 
+@pytest.mark.slow
 async def test_the_checks_follow_a_node_through_restore_replay_and_stop(tmp_path: Path) -> None:
     class Slow(Counter):
         async def restore(self, data: bytes) -> None:  # type: ignore[override]
@@ -135,6 +136,7 @@ async def test_the_console_uses_the_certificate_of_its_node(tmp_path: Path) -> N
             pass
 
 
+@pytest.mark.slow
 async def test_only_the_console_checks_the_host_name() -> None:
     async def status_of(path: str, header: str) -> int:
         request = f"GET {path} HTTP/1.0\r\n{header}\r\n\r\n".encode()
@@ -179,6 +181,7 @@ async def test_a_node_reports_its_protection(
     assert caplog.text.count("insecure: ") == (expected == "insecure")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sent", [b"", b"GET /he", b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n"])
 async def test_the_http_port_limits_its_connections(
     sent: bytes, monkeypatch: pytest.MonkeyPatch
@@ -267,6 +270,7 @@ async def test_mistakes_and_missing_extras_are_explained(monkeypatch: pytest.Mon
             await enter(serve_http(raft, http))
 
 
+@pytest.mark.slow
 async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     async def has_warning() -> bool:
         async with ClusterPoller([address], Config(), timeout=10) as poller:
@@ -283,6 +287,7 @@ async def test_the_status_warns_of_a_failed_snapshot(monkeypatch: pytest.MonkeyP
         assert not await has_warning()
 
 
+@pytest.mark.slow
 async def test_a_new_node_reports_what_it_waits_for(tmp_path: Path) -> None:
     cluster = address, missing = [free_address(), free_address()]
     async with Raft.open(Counter(), address=address, cluster=cluster, data_dir=tmp_path) as node:
@@ -295,6 +300,7 @@ async def test_a_new_node_reports_what_it_waits_for(tmp_path: Path) -> None:
     assert f"waits for an answer of {missing}" in problem.text
 
 
+@pytest.mark.slow
 async def test_the_status_names_the_expired_certificate_of_a_member(tmp_path: Path) -> None:
     authority = certificates.Authority(tmp_path)
     authority.issue("old", certificates.HOST, valid=-certificates.DAY)
@@ -321,6 +327,7 @@ WEBSOCKET = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [

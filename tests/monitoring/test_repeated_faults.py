@@ -12,6 +12,8 @@ from tests.support.inspection import inside
 from tests.support.releases.failures import begin, fail
 from tests.support.releases.site import Node, Site, at_site
 
+pytestmark = pytest.mark.slow
+
 
 def ages(node: Node, kind: ProblemKind) -> list[float | None]:
     return [problem.seconds for problem in node.raft.metrics().problems if problem.kind is kind]

@@ -126,6 +126,7 @@ FAILURES: list[Schedule] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 5, pytest.param(7, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("schedule", FAILURES)
 @simulated(0)
@@ -136,6 +137,7 @@ async def test_a_dead_leader_is_replaced_without_a_timeout(
     await check_fast_election(cluster, schedule)
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_five_voters_rarely_split_their_votes(cluster: SimulatedCluster) -> None:
     terms = 0
@@ -146,6 +148,7 @@ async def test_five_voters_rarely_split_their_votes(cluster: SimulatedCluster) -
     assert terms <= 23
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_two_of_five_nodes_die_at_once(cluster: SimulatedCluster) -> None:
     async def schedule(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
@@ -155,6 +158,7 @@ async def test_two_of_five_nodes_die_at_once(cluster: SimulatedCluster) -> None:
     await check_fast_election(cluster, schedule)
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_the_leader_of_a_joint_configuration_dies(cluster: SimulatedCluster) -> None:
     leader, *_ = await cluster.start(3, learners=1, first_leader=1)
@@ -167,6 +171,7 @@ async def test_the_leader_of_a_joint_configuration_dies(cluster: SimulatedCluste
     await check_fast_election(cluster, kill)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hindrance", ["is quitting", "must not campaign"])
 @simulated()
 async def test_a_hindered_survivor_only_votes(cluster: SimulatedCluster, hindrance: str) -> None:
@@ -182,6 +187,7 @@ async def test_a_hindered_survivor_only_votes(cluster: SimulatedCluster, hindran
     assert cluster.nodes[3].leads
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_survivor_with_a_stalled_state_machine_takes_part(
     cluster: SimulatedCluster,
@@ -195,6 +201,7 @@ async def test_a_survivor_with_a_stalled_state_machine_takes_part(
     cluster.nodes[3].unstall()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_frozen_leader_is_replaced_after_the_election_timeout(
     cluster: SimulatedCluster,
@@ -208,6 +215,7 @@ async def test_a_frozen_leader_is_replaced_after_the_election_timeout(
     leader.resume()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 5])
 @simulated(0)
 async def test_a_new_static_cluster_needs_no_election_timeout(
@@ -280,6 +288,7 @@ DISTURBANCES: list[Schedule] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("schedule", DISTURBANCES)
 def test_a_living_leader_keeps_its_term(schedule: Schedule, seed: int) -> None:
@@ -314,6 +323,7 @@ async def lose_leaders(cluster: SimulatedCluster, count: int) -> tuple[list[floa
     return downtimes, splits
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_lost_machine_is_replaced_in_about_one_election_timeout(
     cluster: SimulatedCluster,
@@ -322,6 +332,7 @@ async def test_a_lost_machine_is_replaced_in_about_one_election_timeout(
     assert max(downtimes) < 1.35
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("advantage", ["log", "priority", "health"])
 def test_the_best_follower_wins_although_its_first_request_has_met_a_lease(advantage: str) -> None:
     async def scenario(cluster: SimulatedCluster) -> None:

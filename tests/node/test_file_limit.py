@@ -12,6 +12,7 @@ import pytest
 from tests.support.processes import NodeProcess, ProcessCluster, Writer
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.real,
     pytest.mark.timeout(120),
     pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit and /proc"),
@@ -32,7 +33,6 @@ def limit_files(node: NodeProcess, *, free: int) -> None:
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit if free else 3, hard))
 
 
-@pytest.mark.slow
 async def test_snapshots_fail_without_free_descriptors_and_the_node_continues(
     tmp_path: Path,
 ) -> None:

@@ -64,6 +64,7 @@ class Scripted(Tally):
         return TENANT.get()
 
 
+@pytest.mark.slow
 @simulated(machine=Inverse)
 async def test_concurrent_reads_share_one_request(cluster: SimulatedCluster) -> None:
     api, raft = inside(await cluster.leader()).api, (await follower(cluster)).raft
@@ -90,6 +91,7 @@ async def test_a_read_does_not_use_an_earlier_request(cluster: SimulatedCluster)
     assert await slow.raft.read_index() > await first
 
 
+@pytest.mark.slow
 @simulated(machine=Sleeper)
 async def test_callers_are_independent(cluster: SimulatedCluster) -> None:
     raft = (await cluster.leader()).raft
@@ -127,6 +129,7 @@ async def test_pending_reads_are_limited_and_end_with_the_node(cluster: Simulate
             await read
 
 
+@pytest.mark.slow
 @simulated(machine=Sleeper)
 async def test_a_cancelled_query_does_not_block_writes(cluster: SimulatedCluster) -> None:
     raft = (await cluster.leader()).raft

@@ -19,6 +19,7 @@ from tests.support.simulation import follower, simulated
 Cluster = SimulatedCluster[Journal]
 
 
+@pytest.mark.slow
 @simulated(machine=Journal, invariants=False)
 async def test_a_write_survives_a_power_failure_of_all_machines(cluster: Cluster) -> None:
     """The leader has the fastest disk, and does not return."""
@@ -76,6 +77,7 @@ async def test_a_write_that_takes_effect_is_not_rejected(cluster: Cluster, timeo
     cluster.heal()
 
 
+@pytest.mark.slow
 @simulated(5, machine=Journal, invariants=False)
 async def test_a_majority_accepts_writes(cluster: Cluster) -> None:
     (await follower(cluster)).crash()

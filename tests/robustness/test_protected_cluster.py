@@ -17,6 +17,9 @@ import pytest
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
 from tests.support.programs import end
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).resolve().parents[2]
 CLI = ("-m", "raftify.cli.main")
 MACHINE = "tests.support.machines:Tally"

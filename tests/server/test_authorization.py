@@ -92,6 +92,7 @@ async def test_an_outsider_is_rejected_with_all_public_values(
                 assert store_id(leader) not in str(rejection)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_member_needs_the_proof_for_this_receiver(cluster: SimulatedCluster) -> None:
     await cluster.converge()
@@ -103,6 +104,7 @@ async def test_a_member_needs_the_proof_for_this_receiver(cluster: SimulatedClus
         assert isinstance(rejection, StoreIdMismatch)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_node_with_a_leader_rejects_unknown_ids_even_with_a_proof(
     cluster: SimulatedCluster,
@@ -116,6 +118,7 @@ async def test_a_node_with_a_leader_rejects_unknown_ids_even_with_a_proof(
     assert await open_stream(cluster, node, handshake) is None
 
 
+@pytest.mark.slow
 @simulated(logger=logging.getLogger("tests.authorization"))
 async def test_forged_rejections_stop_no_node(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
@@ -154,6 +157,7 @@ async def test_a_removed_node_loses_its_streams_and_calls(cluster: SimulatedClus
         await node.outcome()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_one_change_cannot_use_up_the_ids(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
@@ -189,6 +193,7 @@ async def test_an_invented_cluster_does_not_stop_the_leader(
     assert inside(leader).term == term
 
 
+@pytest.mark.slow
 def test_a_new_node_does_not_tell_callers_its_store_id(monkeypatch: pytest.MonkeyPatch) -> None:
     received: list[str] = []
     answer = Discovery.answer
@@ -239,6 +244,7 @@ async def test_a_node_votes_for_a_candidate_that_its_membership_lacks(
     assert await lagging.raft.propose(b"x") == b"x:2"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_two_restarted_nodes_elect_a_leader(cluster: SimulatedCluster) -> None:
     nodes = cluster.running()
@@ -249,6 +255,7 @@ async def test_two_restarted_nodes_elect_a_leader(cluster: SimulatedCluster) -> 
     assert await (await cluster.leader()).raft.propose(b"x") == b"x:1"
 
 
+@pytest.mark.slow
 @simulated(2)
 async def test_a_leader_removes_and_blocks_the_other_of_two_voters(
     cluster: SimulatedCluster,
@@ -260,6 +267,7 @@ async def test_a_leader_removes_and_blocks_the_other_of_two_voters(
         await other.outcome()
 
 
+@pytest.mark.slow
 @simulated(2)
 async def test_an_outgoing_voter_of_a_joint_membership_still_votes(
     cluster: SimulatedCluster,

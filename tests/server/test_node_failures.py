@@ -27,7 +27,7 @@ from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("no_listening")]
 
 
 class Gated(Tally):
@@ -157,6 +157,7 @@ async def test_a_read_that_fails_the_core_gets_the_error(
         cluster.nodes.clear()
 
 
+@pytest.mark.slow
 async def test_the_number_of_pending_reads_is_limited(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, max_pending_requests=10) as cluster:
         node = await cluster.grow_to(2)
@@ -171,6 +172,7 @@ async def test_the_number_of_pending_reads_is_limited(tmp_path: Path) -> None:
         await asyncio.gather(*waiting, return_exceptions=True)
 
 
+@pytest.mark.slow
 async def test_a_transport_that_fails_to_stop_does_not_block_the_storage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -63,6 +63,7 @@ async def open_stream(
     return None if error is None else typed_error_in(error)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_the_cluster_uid_is_no_proof_of_membership(node: LocalNode) -> None:
     assert isinstance(await open_stream(node, 77, "store", ""), PermissionDenied)
@@ -70,6 +71,7 @@ async def test_the_cluster_uid_is_no_proof_of_membership(node: LocalNode) -> Non
     assert isinstance(await open_stream(node, 77, "store", None), PermissionDenied)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_member_may_omit_the_cluster_uid(tmp_path: Path) -> None:
     """A node that has just joined does not know the UID when it first responds to the leader."""
@@ -81,6 +83,7 @@ async def test_a_member_may_omit_the_cluster_uid(tmp_path: Path) -> None:
         assert isinstance(await open_stream(node, second.id, "wiped", ""), StoreIdMismatch)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_join_ticket_contains_the_cluster_uid(tmp_path: Path) -> None:
     """Without it, the joining node accepted the first leader of any cluster with the same name."""
@@ -121,6 +124,7 @@ class TestLimitsForDataOfNonMembers:
         assert membership.reserved_ids["second"] == 2
         assert len(membership.reserved_ids) == MAX_RESERVED_IDS + 1
 
+    @pytest.mark.slow
     @pytest.mark.real
     async def test_the_identity_of_a_joining_node_is_limited(self, node: LocalNode) -> None:
         with pytest.raises(JoinRejected, match="600 characters"):
@@ -139,6 +143,7 @@ class TestLimitsForDataOfNonMembers:
         assert set(transport.peers) == set(range(384, 400))
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_invalid_tickets_are_rejected(node: LocalNode) -> None:
     for invalid in (None, 5, "ticket", [None]):

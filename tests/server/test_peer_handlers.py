@@ -13,6 +13,9 @@ from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.simulation import simulated
 
+pytestmark = pytest.mark.slow
+
+
 LOGGER = logging.getLogger("tests.peer_service")
 REMOVED = NodeRemoved("node 1 was removed")
 

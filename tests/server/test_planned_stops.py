@@ -48,6 +48,7 @@ async def next_leader(cluster: SimulatedCluster, nodes: list[SimulatedNode], old
     return inside(nodes[0]).leader_id
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_rolling_restart_needs_no_election_timeout(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
@@ -65,6 +66,7 @@ async def test_a_rolling_restart_needs_no_election_timeout(cluster: SimulatedClu
         await cluster.wait_applied()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_without_handover_the_others_notice_the_closed_port(
     cluster: SimulatedCluster,
@@ -96,6 +98,7 @@ async def test_leadership_is_transferred_to_the_most_up_to_date_voter(
     behind.unstall()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_leadership_is_not_transferred_without_a_quorum_of_active_voters(
     cluster: SimulatedCluster,
@@ -114,6 +117,7 @@ async def test_leadership_is_not_transferred_without_a_quorum_of_active_voters(
     assert inside(active).term == term
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_leadership_is_transferred_to_an_active_voter(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
@@ -127,6 +131,7 @@ async def test_leadership_is_transferred_to_an_active_voter(cluster: SimulatedCl
     assert cluster.now - began < SOON
 
 
+@pytest.mark.slow
 @simulated(1)
 async def test_a_single_node_stops_immediately(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
@@ -135,6 +140,7 @@ async def test_a_single_node_stops_immediately(cluster: SimulatedCluster) -> Non
     assert cluster.now - began < SOON
 
 
+@pytest.mark.slow
 @simulated(2)
 async def test_leadership_is_not_transferred_in_a_cluster_of_two(cluster: SimulatedCluster) -> None:
     """The new leader would accept proposals that it could not commit without the stopped node."""
@@ -146,6 +152,7 @@ async def test_leadership_is_not_transferred_in_a_cluster_of_two(cluster: Simula
     assert inside(other).term == term
 
 
+@pytest.mark.slow
 @simulated()
 async def test_shutdown_does_not_wait_long_for_a_failed_transfer(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
@@ -159,6 +166,7 @@ async def test_shutdown_does_not_wait_long_for_a_failed_transfer(cluster: Simula
     best.resume()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_quit_without_handover_aborts_a_pending_transfer(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
@@ -174,6 +182,7 @@ async def test_quit_without_handover_aborts_a_pending_transfer(cluster: Simulate
     assert cluster.now - began < GRACE + 0.1
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_cancelled_quit_still_stops_the_node(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
@@ -194,6 +203,7 @@ async def test_a_cancelled_quit_still_stops_the_node(cluster: SimulatedCluster) 
     assert cluster.now - began < GRACE + 0.1
 
 
+@pytest.mark.slow
 @simulated()
 async def test_stopping_a_follower_does_not_affect_the_leader(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
@@ -213,6 +223,7 @@ async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asy
     return stopping
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
@@ -229,6 +240,7 @@ async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
     assert await leader.raft.admin.transfer_leader(node.id) == node.id
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_transfer_fails_at_once_if_its_target_has_just_begun_to_stop(
     cluster: SimulatedCluster,
@@ -249,6 +261,7 @@ async def test_a_transfer_fails_at_once_if_its_target_has_just_begun_to_stop(
     assert (inside(leader).term, leader.raft.is_leader()) == (term, True)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_target_that_stops_during_its_election_passes_the_leadership_on(
     cluster: SimulatedCluster,
@@ -268,6 +281,7 @@ async def test_a_target_that_stops_during_its_election_passes_the_leadership_on(
         await transfer
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_invalid_handover_argument_is_rejected(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
@@ -276,6 +290,7 @@ async def test_an_invalid_handover_argument_is_rejected(cluster: SimulatedCluste
     assert leader.running
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_transfer_without_a_target_selects_the_best_voter(
     cluster: SimulatedCluster,
@@ -312,6 +327,7 @@ async def begin_stop_with_a_proposal_in_the_log(
     return asyncio.gather(appended, stopping)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("caller", ["client", "follower"])
 @simulated()
 async def test_a_proposal_in_the_queue_of_a_stopping_leader_goes_to_the_next_leader(
@@ -331,6 +347,7 @@ async def test_a_proposal_in_the_queue_of_a_stopping_leader_goes_to_the_next_lea
     assert tally(await cluster.leader()).order == ["first", "appended", "queued"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_proposal_that_arrives_after_the_queue_has_closed_goes_to_the_next_leader(
     cluster: SimulatedCluster,
@@ -351,6 +368,7 @@ async def test_a_proposal_that_arrives_after_the_queue_has_closed_goes_to_the_ne
     await stopping
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_stopping_follower_finishes_its_forwarded_writes_and_refuses_new_ones(
     cluster: SimulatedCluster,
@@ -375,6 +393,7 @@ async def test_a_stopping_follower_finishes_its_forwarded_writes_and_refuses_new
     assert tally(leader).order == ["forwarded"]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_stopping_follower_refuses_a_write_that_waits_for_a_leader(
     cluster: SimulatedCluster,

@@ -94,6 +94,7 @@ def test_shutdown_at_any_time(how: str, caplog: pytest.LogCaptureFixture) -> Non
     assert [r.message for r in caplog.records if r.levelno >= logging.ERROR] == []
 
 
+@pytest.mark.slow
 @simulated(1)
 async def test_repeated_cancellation_during_shutdown_releases_all_resources(
     cluster: SimulatedCluster,
@@ -135,6 +136,7 @@ class BrokenHandler(logging.Handler):
             raise OSError("the log cannot be written")
 
 
+@pytest.mark.slow
 def test_a_failing_log_handler_stops_the_node_cleanly() -> None:
     handler, logger = BrokenHandler(), logging.getLogger("tests.broken")
     logger.propagate = False

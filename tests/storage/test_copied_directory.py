@@ -64,6 +64,7 @@ def fail_with_a_full_disk(_: OriginFile) -> None:
     raise StorageFull("no space")
 
 
+@pytest.mark.slow
 def test_a_restart_is_no_copy(open_store: Open, path: Path) -> None:
     for _ in range(3):
         assert not was_copied(open_store, path)
@@ -90,6 +91,7 @@ def test_a_copy_is_detected_at_every_start(open_store: Open, path: Path) -> None
     assert not was_copied(open_store, path)
 
 
+@pytest.mark.slow
 def test_a_backup_in_place_is_detected(open_store: Open, path: Path) -> None:
     """`cp -r backup/. data/` overwrites the files. They keep their inodes and birth times."""
     backup = path.with_name("backup")
@@ -108,6 +110,7 @@ def test_a_copy_without_the_file_is_detected(path: Path, open_store: Open) -> No
     assert was_copied(open_store, path)
 
 
+@pytest.mark.slow
 def test_a_reused_inode_number_is_detected(
     open_store: Open, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +134,7 @@ def test_a_copy_of_a_new_store_is_accepted(open_store: Open, tmp_path: Path) -> 
     assert not was_copied(open_store, tmp_path / "copy")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["create", "activate"])
 def test_a_crash_during_the_start_is_no_copy(
     open_store: Open, path: Path, monkeypatch: pytest.MonkeyPatch, step: str
@@ -145,6 +149,7 @@ def test_a_crash_during_the_start_is_no_copy(
     assert not was_copied(open_store, path)
 
 
+@pytest.mark.slow
 def test_a_full_disk_keeps_the_file(
     open_store: Open, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,6 +161,7 @@ def test_a_full_disk_keeps_the_file(
     assert not was_copied(open_store, path)
 
 
+@pytest.mark.slow
 def test_a_full_disk_does_not_make_a_new_store_a_copy(
     open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +235,7 @@ def check_set_aside(open_store: Open, path: Path, subdirectory: str) -> None:
         assert [*old.verify()] == []
 
 
+@pytest.mark.slow
 def test_the_next_start_creates_a_new_log(open_store: Open, path: Path) -> None:
     assert not has_log_set_aside(path)
     for number in (1, 2):
@@ -247,6 +254,7 @@ def test_an_open_log_is_not_moved(open_store: Open, path: Path) -> None:
     assert not has_log_set_aside(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repeat", [False, True])
 def test_a_crash_after_each_step_loses_nothing(
     open_store: Open, path: Path, monkeypatch: pytest.MonkeyPatch, repeat: bool
@@ -272,6 +280,7 @@ def test_a_crash_after_each_step_loses_nothing(
         check_set_aside(open_store, path, newest)
 
 
+@pytest.mark.slow
 def test_snapshots_without_a_log_stay_corrupted(open_store: Open, path: Path) -> None:
     """A log that was deleted after `set_aside_log` must not be replaced by a new one."""
     set_aside_log(path)

@@ -19,6 +19,7 @@ os.kill(os.getpid(), 9)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_the_numbers_survive_a_killed_process_until_they_are_deleted(tmp_path):
     key = f"{tmp_path} {os.getpid()}"

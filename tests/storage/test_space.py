@@ -12,6 +12,8 @@ from raftify.storage import LmdbStorage, WriteBatch
 from tests.cli.log_directories import OpenStorage, create_in_sqlite
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("create", [LmdbStorage.create, create_in_sqlite])
 def test_the_space_of_compacted_entries_can_be_used_again(

@@ -9,6 +9,8 @@ import pytest
 
 import raftify.testing
 
+pytestmark = pytest.mark.slow
+
 
 def run_without(packages: str, code: str) -> subprocess.CompletedProcess[str]:
     """Run `code` in a process that cannot import `packages`, which are separated by spaces."""

@@ -12,6 +12,9 @@ import pytest
 from raftify.testing import StateMachineSuite
 from tests.support.releases.ledger import AsyncLedger, Book, Book2, CheckedLedger, Ledger
 
+pytestmark = pytest.mark.slow
+
+
 Failed = pytest.fail.Exception
 
 

@@ -14,7 +14,7 @@ from tests.testing.broken.machines import Words
 FILE = Path(machines.__file__)
 BROKEN: list[Any] = [*machines.BROKEN, *typed_machines.BROKEN]
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ FILE = Path(suites.__file__)
 CORRECT = ["TestReopenableStorage", "TestFileStorage"]
 DETECTED_BY_A_KILL = [lives.WritesOnlyOnClose, lives.WritesABatchInTwoSteps]
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

@@ -50,6 +50,7 @@ def opened_streams(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return opened
 
 
+@pytest.mark.slow
 async def test_no_stream_is_opened_to_a_peer_that_is_down(
     machines: Machines, opened_streams: list[object]
 ) -> None:
@@ -62,6 +63,7 @@ async def test_no_stream_is_opened_to_a_peer_that_is_down(
     assert opened_streams == []
 
 
+@pytest.mark.slow
 async def test_only_the_first_repetition_has_no_delay() -> None:
     node, source = FakeNode(1), LongestDelay()
     stream = PeerStream(

@@ -94,6 +94,7 @@ async def link(
         await asyncio.gather(*proxy.tasks)  # they close their connections
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", ["plain", "TLS"], indirect=True)
 async def test_a_dead_peer_behind_a_proxy_is_down(link: Link) -> None:
     await link.receiver.transport.stop(grace=0)
@@ -119,6 +120,7 @@ def renew_the_certificates(link: Link) -> None:
     link.proxy.reset()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("link", "disturb"),
     [

@@ -70,6 +70,7 @@ class TestCalls:
             await RpcClient.query(cast("RpcClient", remote), b"?", timeout=20)
         await remote.close()
 
+    @pytest.mark.slow
     async def test_the_outcome_is_unknown_if_the_response_to_a_mutation_is_too_large(
         self, machines: Machines
     ) -> None:
@@ -119,6 +120,7 @@ class TestProposals:
         assert await other == b"fine"
         await remote.close()
 
+    @pytest.mark.slow
     async def test_the_limit_is_requested_again_after_a_restart(self, machines: Machines) -> None:
         one = await machines.start(1, config=SMALL)
         remote = connect(one.address, Config())
@@ -133,6 +135,7 @@ class TestProposals:
 
 
 class TestPeers:
+    @pytest.mark.slow
     @pytest.mark.parametrize(("sender", "receiver"), [(Config(), SMALL), (SMALL, Config())])
     async def test_messages_above_the_limit_are_split(
         self, machines: Machines, sender: Config, receiver: Config
@@ -148,6 +151,7 @@ class TestPeers:
         assert two.node.received == sent
         assert one.node.unreachable == []
 
+    @pytest.mark.slow
     async def test_non_members_cannot_send_split_messages(self, machines: Machines) -> None:
         one, two = await machines.start(1), await machines.start(2, node=NodeWithoutMembers(2))
         one.knows(two)
@@ -155,6 +159,7 @@ class TestPeers:
         await one.node.until(lambda: one.node.unreachable)
         assert two.node.received == []
 
+    @pytest.mark.slow
     async def test_the_default_limits_allow_the_largest_proposal(self, machines: Machines) -> None:
         one, two = await machines.start(1), await machines.start(2)
         one.knows(two)
@@ -190,6 +195,7 @@ class TestNonMembers:
         monkeypatch.setattr(server, "unpack_batch", unpack)
         return counts
 
+    @pytest.mark.slow
     async def test_large_batches_of_non_members_are_decoded_one_at_a_time(
         self, machines: Machines, together: list[int]
     ) -> None:

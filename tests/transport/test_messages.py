@@ -39,6 +39,7 @@ from tests.transport.fakes import (
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.slow
 async def test_messages_arrive_complete_and_in_order(machines: Machines) -> None:
     one, two = await machines.start(1), await machines.start(2)
     one.knows(two)
@@ -54,6 +55,7 @@ async def test_messages_arrive_complete_and_in_order(machines: Machines) -> None
     assert one.node.unreachable == []
 
 
+@pytest.mark.slow
 async def test_a_batch_has_up_to_two_mebibytes(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +112,7 @@ async def test_queued_messages_are_sent_when_the_peer_starts(machines: Machines)
     assert [m.index for m in two.node.received] == [1]
 
 
+@pytest.mark.slow
 async def test_a_peer_that_does_not_respond_is_reported(
     machines: Machines, silent_address: str
 ) -> None:
@@ -119,6 +122,7 @@ async def test_a_peer_that_does_not_respond_is_reported(
     await one.node.until(lambda: one.node.unreachable)
 
 
+@pytest.mark.slow
 async def test_a_full_send_queue_drops_messages_and_reports_it(
     machines: Machines,
 ) -> None:
@@ -138,6 +142,7 @@ async def test_a_full_send_queue_drops_messages_and_reports_it(
     assert one.node.down == []
 
 
+@pytest.mark.slow
 async def test_a_slow_peer_fills_the_send_queue(machines: Machines) -> None:
     """The size of the queue is limited, so a slow peer does not fill the memory."""
     config = Config(max_send_queue_bytes=4 << 20)
@@ -169,6 +174,7 @@ async def test_an_append_of_20_megabytes(machines: Machines) -> None:
     assert two.node.received == [big]
 
 
+@pytest.mark.slow
 async def test_a_small_max_size_per_msg_gives_small_batches(machines: Machines) -> None:
     """On a slow link, the peer hears nothing of its leader until a batch is complete."""
     config = Config(raft_config=RaftConfig(max_size_per_msg=32 << 10))
@@ -182,6 +188,7 @@ async def test_a_small_max_size_per_msg_gives_small_batches(machines: Machines) 
     assert two.node.batches >= 7
 
 
+@pytest.mark.slow
 async def test_a_message_beyond_the_limit_is_dropped_and_reported(
     machines: Machines, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -348,6 +355,7 @@ class TestRejections:
         assert one.node.rejections[0][0] == 3
         assert two.node.received == []
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("kind", [StoreIdMismatch, NodeRemoved])
     async def test_the_error_keeps_its_type(
         self, machines: Machines, kind: type[PeerRejected], monkeypatch: pytest.MonkeyPatch
@@ -440,6 +448,7 @@ class TestRejections:
 
 
 class TestLogging:
+    @pytest.mark.slow
     async def test_connection_changes_are_logged_but_not_each_attempt(
         self, machines: Machines, caplog: pytest.LogCaptureFixture
     ) -> None:

@@ -22,6 +22,7 @@ def test_grpcio_has_each_private_name() -> None:
     assert [each for each in PRIVATE_NAMES if not each.exists()] == []
 
 
+@pytest.mark.slow
 def test_only_the_workarounds_use_private_names() -> None:
     common_words = [THREADING, *FACTORIES.values()]
     names = [each.name for each in PRIVATE_NAMES if each not in common_words]
@@ -49,6 +50,7 @@ async def test_the_workarounds_find_the_objects_of_grpcio(
     assert not caplog.records
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_without_the_names_each_node_starts_with_one_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

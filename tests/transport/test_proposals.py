@@ -66,6 +66,7 @@ async def wait_for_held(held: Pending, changed: asyncio.Condition, count: int) -
         await changed.wait_for(lambda: len(held) >= count)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("grown_window")
 async def test_concurrent_proposals_receive_their_own_results(
     one: Running, remote: RemoteNode
@@ -90,6 +91,7 @@ async def test_a_result_does_not_need_the_rest_of_its_batch(
         assert await futures[position] == b"%d" % position
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("grown_window")
 async def test_a_proposal_needs_no_task(one: Running, remote: RemoteNode) -> None:
     held, changed = hold(one)
@@ -104,6 +106,7 @@ async def test_a_proposal_needs_no_task(one: Running, remote: RemoteNode) -> Non
     await asyncio.gather(await_first, *futures)
 
 
+@pytest.mark.slow
 async def test_large_and_small_proposals(machines: Machines) -> None:
     config = Config(max_message_bytes=16 << 20)
     remote = connect((await machines.start(1, config=config)).address, config)
@@ -169,6 +172,7 @@ class TestConnectionLoss:
         assert len(set(map(id, outcomes))) == 10, "one error shared would collect tracebacks"
         await remote.close()
 
+    @pytest.mark.slow
     @pytest.mark.usefixtures("grown_window")
     async def test_the_node_fails_with_proposals_in_flight(
         self, one: Running, remote: RemoteNode
@@ -232,6 +236,7 @@ class TestConnectionLoss:
 
 
 class TestDeadlines:
+    @pytest.mark.slow
     async def test_no_response(self, one: Running, remote: RemoteNode) -> None:
         # Connect first, so that the proposal is sent before its short deadline.
         await remote.propose(b"connect", timeout=60)
@@ -306,6 +311,7 @@ class TestLimits:
         assert isinstance(await _outcome(remote.propose(b"", timeout=60)), PeerUnreachable)
         await remote.close()
 
+    @pytest.mark.slow
     async def test_the_node_stops_reading_if_results_are_not_read(
         self, one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -370,6 +376,7 @@ async def test_proposals_continue_if_the_client_disconnects(one: Running) -> Non
     held[0][1].set_exception(ValueError("not read"))
 
 
+@pytest.mark.slow
 async def test_a_revocation_does_not_reject_a_proposal_that_has_begun(
     machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

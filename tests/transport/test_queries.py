@@ -66,6 +66,7 @@ async def remote(one: Running) -> AsyncIterator[GrpcRemoteNode]:
     await node.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("queries")
 async def test_many_queries_need_one_call(
     one: Running, remote: GrpcRemoteNode, monkeypatch: pytest.MonkeyPatch

@@ -49,6 +49,7 @@ async def pair(machines: Machines, tmp_path: Path) -> tuple[Running, Running]:
     return one, two
 
 
+@pytest.mark.slow
 async def test_a_snapshot_is_received_as_a_file_and_a_message(
     pair: tuple[Running, Running], tmp_path: Path
 ) -> None:
@@ -63,6 +64,7 @@ async def test_a_snapshot_is_received_as_a_file_and_a_message(
     assert (tmp_path / "file10.snapshot").read_bytes() == data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["asyncio_", "raftify-snapshot-in", "raftify-snapshot-close"])
 async def test_a_lack_of_threads_fails_at_most_the_transfer(
     pair: tuple[Running, Running], caplog: pytest.LogCaptureFixture, prefix: str
@@ -163,6 +165,7 @@ async def test_a_snapshot_is_not_sent_twice_at_the_same_time(pair: tuple[Running
     assert one.node.snapshots == [(2, True)]
 
 
+@pytest.mark.slow
 async def test_only_the_newest_waiting_snapshot_is_sent(pair: tuple[Running, Running]) -> None:
     one, two = pair
     held = _BlockedFile(b"x" * 5000)
@@ -183,6 +186,7 @@ def _index(m: Message) -> int:
     return m.snapshot.metadata.index
 
 
+@pytest.mark.slow
 async def test_snapshots_to_several_peers_are_sent_concurrently(
     machines: Machines, tmp_path: Path
 ) -> None:
@@ -206,6 +210,7 @@ async def test_snapshots_to_several_peers_are_sent_concurrently(
     assert sorted(one.node.snapshots) == [(2, True), (3, True)]
 
 
+@pytest.mark.slow
 async def test_the_next_snapshot_after_a_failed_one(
     pair: tuple[Running, Running],
 ) -> None:
@@ -236,6 +241,7 @@ async def test_an_unreachable_or_unknown_peer_is_reported(machines: Machines, to
     assert one.node.snapshots == [(to, False)]
 
 
+@pytest.mark.slow
 async def test_removing_a_peer_aborts_its_snapshot(pair: tuple[Running, Running]) -> None:
     one, two = pair
     held = _BlockedFile(b"x" * 5000)
@@ -373,6 +379,7 @@ async def test_a_full_disk_of_the_receiver(
     assert files_in(tmp_path) == []
 
 
+@pytest.mark.slow
 async def test_a_blocked_receiver_causes_a_timeout(
     pair: tuple[Running, Running], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

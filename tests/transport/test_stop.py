@@ -158,6 +158,7 @@ class _BlockedSink:
         self.aborted.set()
 
 
+@pytest.mark.slow
 async def test_a_blocked_disk_does_not_prevent_stopping(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -67,6 +67,7 @@ class TestBatches:
             with pytest.raises(MalformedMessage):
                 unpack_batch(flip(PACKED, bit))
 
+    @pytest.mark.slow
     @given(st.sets(st.integers(0, 8 * len(PACKED) - 1), min_size=1, max_size=40))
     def test_several_flipped_bits_are_detected(self, bits: set[int]) -> None:
         damaged = PACKED

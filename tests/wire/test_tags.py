@@ -27,6 +27,7 @@ def test_the_id_of_a_client_never_changes() -> None:
     assert verified_id(CALLER, "ann").hex() == "0c4d184fc40f1a92900c309b"
 
 
+@pytest.mark.slow
 @given(st.binary(min_size=ID_BYTES, max_size=ID_BYTES), numbers, numbers)
 def test_a_context_keeps_each_tag(caller: bytes, number: int, lowest_pending: int) -> None:
     entry = Entry(context=tag_context(caller, number, lowest_pending))

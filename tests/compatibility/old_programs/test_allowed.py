@@ -34,6 +34,7 @@ def test_only_a_newer_section_of_the_changelog_counts():
     assert missing_steps(steps, changelog) == steps[1:]
 
 
+@pytest.mark.slow
 def test_each_edit_changes_one_place(tmp_path):
     write_checkout(tmp_path, EDITS + COMMAND_EDITS)
     assert all(edit.new != edit.old for edit in EDITS + COMMAND_EDITS)

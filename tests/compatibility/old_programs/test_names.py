@@ -19,6 +19,7 @@ from tests.compatibility.old_programs.release import documented_names, write_che
 from tests.docs import quotations
 
 
+@pytest.mark.slow
 def test_the_differences_are_the_allowed_ones():
     exports, old = documented_names()
     found = names.differences(old, names.describe(exports))
@@ -40,11 +41,13 @@ def check_command_lines(tmp_path, monkeypatch, capsys):
     return check
 
 
+@pytest.mark.slow
 def test_the_command_lines_of_all_pages_are_valid(check_command_lines):
     """This includes the runbooks and the `sh` blocks, which test_pages.py does not run."""
     assert len(check_command_lines("docs/**/*.md", EDITS + COMMAND_EDITS)) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edit", COMMAND_EDITS, ids=lambda edit: edit.file)
 def test_no_edit_of_a_command_line_is_stale(edit, check_command_lines):
     with pytest.raises(AssertionError, match=edit.file):

@@ -13,6 +13,9 @@ from tests.core.model.scopes import CHANGES, SCOPES, Scope
 from tests.core.model.search import Search, check
 from tests.core.model.trace import Trace
 
+pytestmark = pytest.mark.slow
+
+
 _TWO_NODES = [name for name, change in CHANGES.items() if len(change.ids) == 2]
 _SUBJECTS = ["write", "crash", "snapshot", "read", "election"]
 SMALL = [
@@ -50,7 +53,6 @@ def test_all_states_of_a_small_scope_have_the_properties(name: str) -> None:
     assert result.is_exhaustive
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", LARGE)
 def test_the_first_states_of_a_large_scope_have_the_properties(name: str) -> None:
     result = check(SCOPES[name], at_limit, merge=False)
@@ -105,7 +107,6 @@ def all_states(cluster: Cluster) -> set[State]:
     return {state for state, _ in seen}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["election/add-second", "snapshot/swap"])
 def test_the_searches_lose_no_state(name: str) -> None:
     """In these scopes, the same state is reached with different networks."""
@@ -118,7 +119,6 @@ def test_the_searches_lose_no_state(name: str) -> None:
     assert all_states(cluster) == exact.networks.keys() <= merged.networks.keys()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_saved_nodes_behave_like_nodes_that_are_never_saved(seed: int) -> None:
     scope = Scope(2, 1, max_term=99, changes=("v3 l1", "r2"), slow_disks=(2,))

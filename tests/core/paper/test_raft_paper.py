@@ -207,6 +207,7 @@ def test_election_timeouts_are_random() -> None:
     assert timeouts == set(range(10, 20))
 
 
+@pytest.mark.slow
 def test_random_timeouts_make_split_votes_rare() -> None:
     """§5.2: "Raft uses randomized election timeouts to ensure that split votes are rare"."""
     collisions = 0

@@ -46,6 +46,7 @@ def test_followers_issue_no_requests() -> None:
     assert (response.msg_type, response.to) == (MessageType.HEARTBEAT_RESPONSE, 2)
 
 
+@pytest.mark.slow
 def test_a_term_has_at_most_one_leader() -> None:
     """§5.1: "Raft ensures that there is at most one leader in a given term".
 

@@ -10,6 +10,9 @@ from tests.docs.pages.blocks import PAGES, has_blocks
 from tests.docs.pages.reader import Reader
 from tests.support.pages import DOCS
 
+pytestmark = pytest.mark.slow
+
+
 #: Only the test of the runbooks has their machines.
 RUNBOOKS = [page for page in PAGES if page.parent == DOCS / "runbooks"]
 

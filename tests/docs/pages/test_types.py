@@ -12,6 +12,9 @@ import pytest
 from examples.support.children import TOP
 from tests.docs.pages.blocks import PAGES, blocks_of
 
+pytestmark = pytest.mark.slow
+
+
 #: Users do not have the checkout's settings. `make lint` checks raftify itself. The skipped
 #: packages take much time, and the documented code uses none of their types.
 SETTINGS = """

@@ -25,7 +25,7 @@ from tests.examples.matchengine.orders import buy, sell
 from tests.support.ports import free_ports
 from tests.support.programs import program
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(180)]
 
 
 @asynccontextmanager

@@ -29,6 +29,8 @@ from examples.matchengine.machine import MatchMachine
 from tests.examples.matchengine.orders import buy, limit, market, sell
 from tests.support.entry_types import admitted
 
+pytestmark = pytest.mark.slow
+
 
 def run(engine: Engine, *commands: Command) -> list[Result]:
     return [engine.execute(command) for command in commands]

@@ -20,6 +20,9 @@ from tests.examples.matchengine.orders import buy, sell
 from tests.support.ports import free_ports
 from tests.support.programs import program, read_until
 
+pytestmark = pytest.mark.slow
+
+
 VALID = {"id": "x", "symbol": "AB", "side": "buy", "type": "limit", "price": "1", "quantity": "2"}
 
 

@@ -17,6 +17,9 @@ from examples.matchengine.machine import MatchMachine
 from tests.examples.matchengine.naive_book import NaiveEngine
 from tests.examples.matchengine.orders import COMMANDS, buy, market, sell
 
+pytestmark = pytest.mark.slow
+
+
 #: Small enough that the random commands exceed every limit.
 TIGHT = Limits(
     max_symbols=2, max_open_orders=8, max_completed_orders=6, max_trades=5, max_reported_fills=2

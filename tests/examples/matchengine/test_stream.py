@@ -21,7 +21,7 @@ from raftify import Config, MemStorage, Peers, Raft
 from raftify.testing import MemoryNetwork
 from tests.examples.matchengine.orders import buy, sell
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 #: Small, so that the tests can exceed it quickly.
 MAX_TRADES = 500

@@ -5,11 +5,15 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 
+import pytest
+
 from examples.matchengine.engine.orders import Command
 from examples.matchengine.machine import MatchMachine
 from examples.matchengine.queries import encode_query
 from raftify.testing import StateMachineSuite
 from tests.examples.matchengine.flow import order_flow
+
+pytestmark = pytest.mark.slow
 
 
 class TestMatchMachine(StateMachineSuite):

@@ -10,7 +10,7 @@ import pytest
 
 from raftify.cli.main import main
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.release, pytest.mark.real]
 
 
 @pytest.mark.parametrize(

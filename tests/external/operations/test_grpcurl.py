@@ -13,7 +13,7 @@ from tests.external.operations.machines import ROOT
 from tests.external.programs import require, run, started
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.release, pytest.mark.real]
 
 CLI = Path(sys.executable).with_name("raftify-cli")
 INSTALL = "run `micromamba create -p DIR -c conda-forge grpcurl`, and add DIR/bin to PATH"

@@ -21,7 +21,7 @@ from tests.external.operations.cluster import STATUS, Cluster
 from tests.external.operations.machines import Site, wait_until
 from tests.external.operations.runbooks import RUNBOOKS, check_output, plain_commands
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.timeout(400)]
 
 _CLIENT = """
 import pathlib, sys

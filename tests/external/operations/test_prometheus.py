@@ -23,7 +23,7 @@ from tests.support.http import get
 from tests.support.http import until as until_response
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.release, pytest.mark.real]
 
 DIRECTORY = dashboard.FILE.parent
 RULES = DIRECTORY / "alerts.yml"

@@ -11,7 +11,7 @@ from tests.docs.pages.blocks import PAGES, blocks_of
 from tests.external.operations.browser import open_page
 from tests.external.operations.manual import built_site, copy_blocks, url_of
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.timeout(400)]
 
 
 def commands_of(session: str) -> str:

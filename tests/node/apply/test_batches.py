@@ -142,6 +142,7 @@ def start_again(node: Node, entry_type: Any = Add | Double) -> None:
     start_with(node, partial(type(node.machine), node.machine.database, entry_type))
 
 
+@pytest.mark.slow
 @scenario
 async def test_many_entries_share_a_commit_and_their_results_wait_for_it(
     cluster: Cluster, machine: type[Sum]
@@ -163,6 +164,7 @@ async def test_many_entries_share_a_commit_and_their_results_wait_for_it(
     assert database.commits < 20
 
 
+@pytest.mark.slow
 @scenario
 async def test_no_read_sees_an_open_transaction(cluster: Cluster, machine: type[Sum]) -> None:
     node = await start(cluster, machine)
@@ -173,6 +175,7 @@ async def test_no_read_sees_an_open_transaction(cluster: Cluster, machine: type[
     assert await writes == list(range(1, 501))
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_failed_commit_stops_the_node_and_the_next_start_applies_the_entry(
     cluster: Cluster, machine: type[Sum]
@@ -220,6 +223,7 @@ def crash_after_commit_of(total: int, node: Node) -> None:
     database.after_commit = crash
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_caller_gets_its_result_from_the_next_leader_after_a_crash_behind_the_commit(
     cluster: Cluster, machine: type[Sum]
@@ -235,6 +239,7 @@ async def test_a_caller_gets_its_result_from_the_next_leader_after_a_crash_behin
     assert [node.machine.database.total for node in cluster.running()] == [5, 5, 5]
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_single_node_does_not_repeat_a_request_after_a_crash_behind_the_commit(
     cluster: Cluster, machine: type[Sum]
@@ -252,6 +257,7 @@ async def test_a_single_node_does_not_repeat_a_request_after_a_crash_behind_the_
         assert await client.propose(Add(1)) == 6
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_pause_commits_the_earlier_entries_but_not_the_index_of_the_unreadable_one(
     cluster: Cluster, machine: type[Sum]

@@ -112,6 +112,7 @@ async def differ(cluster: Cluster, node: Node, size: int = 10, timeout: float = 
 # -- the comparisons ------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Store, SqlStore])
 @simulated(0, raft_config=FEW_HEARTBEATS, invariants=False)
 async def test_a_write_that_differs_is_reported_within_ten_seconds(
@@ -126,6 +127,7 @@ async def test_a_write_that_differs_is_reported_within_ten_seconds(
     assert reporters(cluster) == [node]
 
 
+@pytest.mark.slow
 @simulated(1, machine=Store)
 async def test_only_writes_cause_frequent_comparisons(cluster: Cluster) -> None:
     (node,) = cluster.running()
@@ -144,6 +146,7 @@ class NextStore(Store):
     added: dict[str, Get] = field(default_factory=dict)
 
 
+@pytest.mark.slow
 @often
 async def test_undos_replays_and_an_added_field_cause_no_alarm(cluster: Cluster) -> None:
     client = cluster.client(timeout=20)
@@ -172,6 +175,7 @@ class Excessive(Store):
         return bytes(70_000)
 
 
+@pytest.mark.slow
 @often
 async def test_a_member_that_cannot_read_a_sample_is_not_judged(cluster: Cluster) -> None:
     leader, node, _ = cluster.running()
@@ -192,6 +196,7 @@ async def test_a_sample_that_is_too_large_does_not_enter_the_log(cluster: Cluste
 # -- the report -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", ["none", "stop", "crash"])
 @often
 async def test_a_report_stays_until_the_state_is_replaced(cluster: Cluster, restart: str) -> None:
@@ -214,6 +219,7 @@ async def test_a_report_stays_until_the_state_is_replaced(cluster: Cluster, rest
     assert reporters(cluster) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [0, 1])
 @often
 async def test_if_only_the_leader_differs_an_operator_chooses(cluster: Cluster, kept: int) -> None:
@@ -240,6 +246,7 @@ async def test_if_only_the_leader_differs_an_operator_chooses(cluster: Cluster, 
     assert [await node.raft.read(lambda store: store.values[7]) for node in nodes] == [2 - kept] * 3
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_report_stays_when_an_agreeing_member_leads(cluster: Cluster) -> None:
     _, node, other = cluster.running()
@@ -250,6 +257,7 @@ async def test_a_report_stays_when_an_agreeing_member_leads(cluster: Cluster) ->
     assert reporters(cluster) == [node]
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_leader_with_a_report_serves_and_tells_the_others(cluster: Cluster) -> None:
     leader, node, _ = nodes = cluster.running()
@@ -270,6 +278,7 @@ class NextVersion(Store):
     machine_version = 2
 
 
+@pytest.mark.slow
 @often
 async def test_a_rollout_turns_no_report_into_a_warning(cluster: Cluster) -> None:
     _, node, _ = cluster.running()
@@ -296,6 +305,7 @@ async def test_a_follower_that_differs_gives_no_linearizable_answer(cluster: Clu
     await node.raft.ready()
 
 
+@pytest.mark.slow
 @scenario
 async def test_clients_that_spread_their_reads_get_the_leaders_answer(cluster: Cluster) -> None:
     await differ(cluster, cluster.running()[0])
@@ -305,6 +315,7 @@ async def test_clients_that_spread_their_reads_get_the_leaders_answer(cluster: C
         assert [await client.query(Get(7)) for _ in range(3)] == [2] * 3
 
 
+@pytest.mark.slow
 @scenario
 async def test_a_follower_that_differs_wakes_its_waiters(cluster: Cluster) -> None:
     leader, node, _ = cluster.running()

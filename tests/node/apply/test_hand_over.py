@@ -10,6 +10,8 @@ from raftify import AbstractStateMachine, ApplyFailed
 from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated
 
+pytestmark = pytest.mark.slow
+
 
 class Sleeper(AbstractStateMachine):
     """An entry or a query is a number of seconds for which it runs. "bad" fails."""
@@ -114,7 +116,6 @@ async def test_the_time_in_apply_limits_the_replay_of_an_undo(cluster):
     assert await seconds_of(cluster, bad) < 1.2
 
 
-@pytest.mark.slow
 @simulated(machine=Sleeper)
 async def test_steady_bad_calls_move_the_leadership_ever_more_rarely(cluster):
     client = cluster.client()
@@ -141,7 +142,6 @@ async def test_a_slow_entry_moves_no_leadership(cluster):
     assert term_of(cluster) == term
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "is_broken", "elections"), [(30, False, 2), (240, True, 5)])
 @simulated(machine=Sleeper)
 async def test_each_further_leader_gets_twice_the_time_for_a_migration(

@@ -18,6 +18,8 @@ from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import follower, simulated, tally
 
+pytestmark = pytest.mark.slow
+
 
 def check(data: bytes) -> bytes:
     if not data.isdigit():

@@ -37,6 +37,7 @@ async def disturb(site: Site) -> None:
             await node.raft.admin.purge_log(await node.raft.admin.make_snapshot())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("style", "seed"),
     [
@@ -66,6 +67,7 @@ async def test_a_rollout_after_an_aborted_one_contradicts_no_result(
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @styles
 @pytest.mark.parametrize("crash", [False, True])
 @at_site()
@@ -82,6 +84,7 @@ async def test_all_members_get_the_release_together(site: Site, style: str, cras
     assert site.problems(ProblemKind.DIGEST) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("style", ["digest", "sqlite"])
 @at_site()
@@ -104,6 +107,7 @@ async def test_a_power_failure_around_the_switch(site: Site, style: str, seed: i
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_learner", [False, True])
 @at_site()
 async def test_a_dead_member_delays_the_switch_until_its_removal(
@@ -124,6 +128,7 @@ async def test_a_dead_member_delays_the_switch_until_its_removal(
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @at_site()
 async def test_a_new_class_works_as_soon_as_the_last_member_is_ready(site: Site) -> None:
     await site.begin()
@@ -132,6 +137,7 @@ async def test_a_new_class_works_as_soon_as_the_last_member_is_ready(site: Site)
     assert await site.write(Book2)
 
 
+@pytest.mark.slow
 @at_site()
 async def test_a_leader_that_replays_its_log_refuses_no_class_in_use(site: Site) -> None:
     (node,) = await site.begin(1)
@@ -146,6 +152,7 @@ async def test_a_leader_that_replays_its_log_refuses_no_class_in_use(site: Site)
     await node.raft.propose(Book2("new", 5), timeout=30)
 
 
+@pytest.mark.slow
 @styles
 @at_site()
 async def test_members_that_return_to_the_old_release_change_nothing(
@@ -164,6 +171,7 @@ async def test_members_that_return_to_the_old_release_change_nothing(
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @at_site(snapshot_keep_entries=0)
 async def test_an_outdated_leader_brings_the_only_current_member_up_to_date(site: Site) -> None:
     behind, outdated, lost = await site.begin()
@@ -179,6 +187,7 @@ async def test_an_outdated_leader_brings_the_only_current_member_up_to_date(site
     assert await site.restart(behind)
 
 
+@pytest.mark.slow
 @typed_styles
 @at_site()
 async def test_a_leader_with_old_classes_hands_over(site: Site, style: str) -> None:
@@ -197,6 +206,7 @@ async def test_a_leader_with_old_classes_hands_over(site: Site, style: str) -> N
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @at_site()
 async def test_an_upgraded_leader_does_not_hand_over_to_an_unwanted_one(site: Site) -> None:
     *upgraded, old = await site.begin()
@@ -210,6 +220,7 @@ async def test_an_upgraded_leader_does_not_hand_over_to_an_unwanted_one(site: Si
     assert inside(old).term == term
 
 
+@pytest.mark.slow
 @typed_styles
 @at_site()
 async def test_a_skipped_release_pauses_one_member_and_copies_nothing(
@@ -223,6 +234,7 @@ async def test_a_skipped_release_pauses_one_member_and_copies_nothing(
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @typed_styles
 @at_site()
 async def test_a_client_still_sends_a_class_that_the_release_deletes(
@@ -239,6 +251,7 @@ async def test_a_client_still_sends_a_class_that_the_release_deletes(
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @at_site()
 async def test_an_old_machine_joins(site: Site) -> None:
     await site.begin(release="declared")
@@ -252,6 +265,7 @@ async def test_an_old_machine_joins(site: Site) -> None:
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @styles
 @at_site()
 async def test_nodes_with_two_releases_create_no_cluster(site: Site, style: str) -> None:
@@ -267,6 +281,7 @@ async def test_nodes_with_two_releases_create_no_cluster(site: Site, style: str)
     await starting
 
 
+@pytest.mark.slow
 @at_site()
 async def test_a_new_cluster_begins_with_its_version_and_without_migrate(site: Site) -> None:
     site.kinds = [Book2]
@@ -276,6 +291,7 @@ async def test_a_new_cluster_begins_with_its_version_and_without_migrate(site: S
     await site.assert_exact()
 
 
+@pytest.mark.slow
 @at_site()
 async def test_the_first_backup_of_a_release_has_no_older_entry(site: Site) -> None:
     (node,) = await site.begin(1)
@@ -286,6 +302,7 @@ async def test_the_first_backup_of_a_release_has_no_older_entry(site: Site) -> N
     assert b'{"Book":{"key"' not in await download(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["fails", "is slow"])
 @at_site(state_check_interval=0)
 async def test_the_first_backup_continues_without_its_snapshot(site: Site, fault: str) -> None:
@@ -305,6 +322,7 @@ async def test_the_first_backup_continues_without_its_snapshot(site: Site, fault
     assert b'{"Book2":{"key":"latest' in backup
 
 
+@pytest.mark.slow
 @at_site()
 async def test_a_slow_snapshot_does_not_fail_the_first_backup_while_a_client_writes(
     site: Site,
@@ -323,6 +341,7 @@ async def test_a_slow_snapshot_does_not_fail_the_first_backup_while_a_client_wri
         assert b'{"Book2":{"key":"latest' in await download(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("release", "migrations"), [("old", 1), ("declared", 0)])
 @at_site()
 async def test_a_cluster_from_a_snapshot_begins_with_the_version_of_the_snapshot(
@@ -348,6 +367,7 @@ async def test_a_cluster_from_a_snapshot_begins_with_the_version_of_the_snapshot
     await node.stop()
 
 
+@pytest.mark.slow
 @styles
 @at_site()
 async def test_a_single_node_undoes_both_steps_if_the_second_one_of_migrate_fails(
@@ -374,6 +394,7 @@ class SlowMigration(AsyncLedger):
         super().migrate()
 
 
+@pytest.mark.slow
 @at_site()
 async def test_migrate_can_be_a_coroutine_and_no_read_sees_it_unfinished(site: Site) -> None:
     (node,) = await site.begin(1)

@@ -188,6 +188,7 @@ def test_a_profile_function_of_the_program_keeps_its_events():
     assert seen.count((local.__code__, "call")) == 1
 
 
+@pytest.mark.slow
 def test_a_long_call_is_watched_only_at_its_beginning():
     def long(_):
         first = sys.getprofile()
@@ -198,6 +199,7 @@ def test_a_long_call_is_watched_only_at_its_beginning():
     assert CallChecks(Plain()).apply(long) == (False, True)
 
 
+@pytest.mark.slow
 def test_the_first_entries_of_each_class_are_watched_and_later_ones_ever_more_rarely():
     @dataclass
     class Probe(DataclassStateMachine):

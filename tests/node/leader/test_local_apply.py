@@ -18,8 +18,9 @@ from raftify.testing.simulation import (
 from tests.support.machines import Tally
 from tests.support.simulation import follower, membership, simulated, tally
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @simulated()
 async def test_a_follower_has_applied_its_own_proposals(cluster: SimulatedCluster[Tally]) -> None:
     node = await follower(cluster)

@@ -14,6 +14,9 @@ from raftify.testing.simulation.network import LinkConditions
 from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated, tally
 
+pytestmark = pytest.mark.slow
+
+
 SETTINGS = RaftConfig(max_size_per_msg=1000)
 #: About ten of them fit into one append.
 ENTRY = b"x" * 90
@@ -50,7 +53,6 @@ async def test_old_entries_are_not_read_at_once(cluster: SimulatedCluster) -> No
     assert max(counts) <= 20
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("batch", [5, 100])
 @simulated(raft_config=SETTINGS)
 async def test_the_follower_gains_on_the_writes(cluster: SimulatedCluster, batch: int) -> None:
@@ -71,7 +73,6 @@ async def test_no_limit_if_the_quorum_needs_the_follower(cluster: SimulatedClust
     assert await leader.raft.propose(b"new", timeout=5) == b"new:1"
 
 
-@pytest.mark.slow
 @simulated(raft_config=SETTINGS, snapshot_keep_entries=0)
 async def test_a_snapshot_keeps_the_entries_that_are_being_sent(cluster: SimulatedCluster) -> None:
     leader, late = await leader_and_late(cluster)

@@ -30,6 +30,7 @@ async def write(node: SimulatedNode, name: str, count: int = 50) -> list[str]:
     return [e for e, r in zip(entries, results, strict=True) if r == f"{e}:1".encode()]
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_leader_with_a_stalled_disk_is_replaced(cluster: SimulatedCluster) -> None:
     """Bug 58: it would continue to send heartbeats, but could not commit anything."""
@@ -72,6 +73,7 @@ async def test_a_follower_catches_up_after_its_disk_was_stalled(
     assert tally(slow).order == tally(leader).order
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leads", [True, False])
 @simulated()
 async def test_a_full_disk_stops_only_its_node_and_loses_no_entry(
@@ -113,6 +115,7 @@ async def test_a_node_with_a_stalled_disk_can_be_stopped(
         await waiting
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_io_error_during_a_call_stops_the_node_with_this_error(
     cluster: SimulatedCluster,
@@ -144,6 +147,7 @@ async def test_an_io_error_during_a_call_stops_the_node_with_this_error(
     await cluster.wait_applied()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_stop_does_not_write_on_the_event_loop(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch

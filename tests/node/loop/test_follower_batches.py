@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import contextmanager
 
+import pytest
+
 from raftify import AbstractStateMachine
 from raftify.node.apply.applier import Applier
 from raftify.node.loop import commit_broadcaster
@@ -11,6 +13,9 @@ from raftify.node.loop.ready_loop import ReadyLoop
 from raftify.testing.simulation import LinkConditions
 from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated
+
+pytestmark = pytest.mark.slow
+
 
 WRITES = 200
 

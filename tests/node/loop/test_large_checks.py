@@ -12,7 +12,7 @@ from raftify.health.report import last_entries
 from tests.support.inspection import inside
 from tests.support.ports import free_port
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 LARGE = 600_000
 

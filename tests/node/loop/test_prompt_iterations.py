@@ -35,6 +35,7 @@ def record_sends(node: SimulatedNode) -> list[list[Message]]:
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["step", "on_persist_ready"])
 @pytest.mark.parametrize("has_custom_transport", [False, True])
 @simulated(0)
@@ -61,6 +62,7 @@ async def test_an_error_of_the_core_stops_only_its_node(
     await leader.raft.propose(b"b")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_waiting_heartbeats_precede_the_tick_after_a_frozen_process(
     cluster: SimulatedCluster,
@@ -76,6 +78,7 @@ async def test_waiting_heartbeats_precede_the_tick_after_a_frozen_process(
     assert roles == {leader.id}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_disk_that_returns_causes_few_batches_of_responses(
     cluster: SimulatedCluster,
@@ -92,6 +95,7 @@ async def test_a_disk_that_returns_causes_few_batches_of_responses(
     assert len(calls) <= 3  # the running write, the waiting ones, and a heartbeat
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_transfer_succeeds_after_the_last_acknowledgement_was_lost(
     cluster: SimulatedCluster,
@@ -106,6 +110,7 @@ async def test_a_transfer_succeeds_after_the_last_acknowledgement_was_lost(
     assert await leader.raft.admin.transfer_leader(target.id) == target.id
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_voter_is_removed_during_forwarded_writes(cluster: SimulatedCluster) -> None:
     async def write() -> None:

@@ -26,6 +26,9 @@ from tests.support.processes import ProcessCluster
 from tests.support.simulation import FEW_HEARTBEATS, simulated, tally
 from tests.support.storage.small_disk import small_disk
 
+pytestmark = pytest.mark.slow
+
+
 SMALL, LARGE = 1 << 20, 1 << 30
 #: Repetitions of this entry do not enlarge the state.
 ENTRY = b"x" * 10_000
@@ -77,7 +80,6 @@ async def burst(node: SimulatedNode) -> int:
     return sum(isinstance(result, bytes) for result in results)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(SMALL, SMALL, SMALL), (LARGE, SMALL, SMALL)])
 @simulated(0, snapshot_entries=0, snapshot_bytes=0)
 async def test_a_full_cluster_rejects_only_proposals(
@@ -157,7 +159,6 @@ async def test_the_messages_name_only_the_cause(cluster: SimulatedCluster, limit
         assert [word for word in ("disk", "map") if word in text] == [limit]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["disk", "map"])
 @simulated(0)
 async def test_snapshots_free_the_log(cluster: SimulatedCluster, limit: str) -> None:
@@ -170,7 +171,6 @@ async def test_snapshots_free_the_log(cluster: SimulatedCluster, limit: str) -> 
     assert len(cluster.running()) == 3
 
 
-@pytest.mark.slow
 @simulated(0, machine=Stripping)
 async def test_a_growing_state_leaves_space_for_a_snapshot(cluster: SimulatedCluster) -> None:
     """A new member needs a new snapshot. It has a larger disk, and can replace the full one."""
@@ -185,7 +185,6 @@ async def test_a_growing_state_leaves_space_for_a_snapshot(cluster: SimulatedClu
     await write(cluster, [ENTRY])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(SMALL, LARGE, LARGE), (LARGE, LARGE, SMALL)])
 @simulated(0, machine=Stripping, snapshot_keep_entries=0)
 async def test_one_full_node_does_not_stop_the_writes(
@@ -204,7 +203,6 @@ async def test_one_full_node_does_not_stop_the_writes(
     assert tally(small).order == tally(leader).order
 
 
-@pytest.mark.slow
 @simulated(0, snapshot_entries=0, snapshot_bytes=0)
 async def test_reads_do_not_repeat_appends_to_a_full_follower(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
@@ -254,7 +252,6 @@ async def test_a_start_with_a_log_above_the_map_size(cluster: SimulatedCluster) 
     await node.raft.propose(ENTRY)
 
 
-@pytest.mark.slow
 @pytest.mark.real
 async def test_a_small_file_system_that_is_enlarged(tmp_path: Path) -> None:
     with small_disk(tmp_path / "small", 4) as disk:

@@ -6,6 +6,8 @@ import asyncio
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from raftify import Config, LmdbStorage, Raft
 from raftify.cluster.restore import restore_backup
 from raftify.core.types import Entry
@@ -27,6 +29,8 @@ from tests.support.backups import read_all
 from tests.support.inspection import inside
 from tests.support.old_sessions import PREFIX
 from tests.support.simulation import simulated
+
+pytestmark = pytest.mark.slow
 
 
 def entries_after(node: Node, index: int) -> list[Entry]:

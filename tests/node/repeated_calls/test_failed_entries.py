@@ -22,6 +22,7 @@ from tests.support.inspection import inside
 from tests.support.simulation import reset_connections, simulated
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_same_client", [False, True])
 @simulated(machine=Log)
 async def test_a_call_behind_a_bad_one_does_not_wait_for_the_undo(
@@ -46,6 +47,7 @@ async def test_a_call_behind_a_bad_one_does_not_wait_for_the_undo(
     assert await seen(cluster) == [b"a", b"b", b"c"]
 
 
+@pytest.mark.slow
 @simulated(machine=Log)
 async def test_a_paused_new_leader_reports_its_pause_and_answers_after_the_rejection(
     cluster: Cluster,
@@ -89,6 +91,7 @@ async def test_an_undo_voids_the_remembered_results(cluster: Cluster) -> None:
     assert isinstance(await good, ResultLost)
 
 
+@pytest.mark.slow
 @simulated(machine=Log, snapshot_keep_entries=0)
 async def test_a_leader_that_has_installed_a_snapshot_repeats_no_call(cluster: Cluster) -> None:
     leader, late, other = await roles(cluster)
@@ -118,6 +121,7 @@ class CheckedLog(Log):
         return self.snapshot()
 
 
+@pytest.mark.slow
 @simulated(machine=CheckedLog, invariants=False)
 async def test_a_follower_that_differs_does_not_return_its_own_result(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch

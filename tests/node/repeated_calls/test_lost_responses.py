@@ -41,6 +41,7 @@ async def test_a_repeated_call_gets_the_result_of_its_first_attempt(
     assert await seen(cluster) == [b"a", b"b", b"c"]
 
 
+@pytest.mark.slow
 @simulated(machine=Log, invariants=False)
 async def test_no_call_of_256_writers_fails_in_ten_crashes_of_the_leader(cluster: Cluster) -> None:
     client = cluster.client()
@@ -73,6 +74,7 @@ async def test_no_call_of_256_writers_fails_in_ten_crashes_of_the_leader(cluster
     assert max(later - earlier for earlier, later in pairwise(ends)) < 1
 
 
+@pytest.mark.slow
 @simulated(machine=Log)
 async def test_a_frozen_relay_delivers_the_first_attempt_late(cluster: Cluster) -> None:
     leader, relay, other = await roles(cluster)
@@ -92,6 +94,7 @@ async def test_a_frozen_relay_delivers_the_first_attempt_late(cluster: Cluster) 
     assert await seen(cluster) == [b"a", b"b"]
 
 
+@pytest.mark.slow
 @simulated(machine=Log, raft_config=FEW_HEARTBEATS)
 async def test_an_idle_client_loses_its_response(cluster: Cluster) -> None:
     client = cluster.client(name=CALLER)
@@ -103,6 +106,7 @@ async def test_an_idle_client_loses_its_response(cluster: Cluster) -> None:
     assert await seen(cluster) == [b"a", b"b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("custom_transport", [False, True])
 @simulated(0, machine=Log, raft_config=FEW_HEARTBEATS)
 async def test_an_idle_client_does_not_wait_for_the_index_of_a_frozen_leader(
@@ -119,6 +123,7 @@ async def test_an_idle_client_does_not_wait_for_the_index_of_a_frozen_leader(
     assert await seen(cluster) == [b"a", b"b"]
 
 
+@pytest.mark.slow
 @simulated(machine=Log)
 async def test_a_lost_attempt_is_repeated_after_a_snapshot_and_a_restart(cluster: Cluster) -> None:
     """The members lose their results, but they read the tags from the kept log."""
@@ -150,6 +155,7 @@ async def test_a_call_at_a_frozen_former_leader_blocks_no_later_one(
     assert await seen(cluster) == [b"a", b"b", b"c"]
 
 
+@pytest.mark.slow
 @simulated(machine=Log, invariants=False)
 async def test_calls_wait_while_all_members_restart(cluster: Cluster) -> None:
     client = cluster.client(timeout=40)
@@ -169,6 +175,7 @@ async def test_calls_wait_while_all_members_restart(cluster: Cluster) -> None:
     assert await seen(cluster) == numbered(1, 4)
 
 
+@pytest.mark.slow
 @simulated(machine=Log)
 async def test_without_a_majority_a_call_waits_for_its_whole_timeout(cluster: Cluster) -> None:
     leader, *followers = await roles(cluster)
@@ -191,6 +198,7 @@ async def propose_in_term(cluster: Cluster, leader: Node, data: bytes) -> asynci
     return call
 
 
+@pytest.mark.slow
 @simulated(machine=Log)
 async def test_a_call_with_a_term_gets_its_result_from_the_next_leader(cluster: Cluster) -> None:
     leader, *followers = await roles(cluster)
@@ -205,6 +213,7 @@ async def test_a_call_with_a_term_gets_its_result_from_the_next_leader(cluster: 
     assert await seen(cluster) == [b"a", b"b"]
 
 
+@pytest.mark.slow
 @simulated(machine=Log)
 async def test_a_call_with_a_term_is_not_appended_by_the_next_leader(cluster: Cluster) -> None:
     leader, *followers = await roles(cluster)
@@ -218,6 +227,7 @@ async def test_a_call_with_a_term_is_not_appended_by_the_next_leader(cluster: Cl
     assert await seen(cluster) == [b"a"]
 
 
+@pytest.mark.slow
 @simulated(machine=Log, invariants=False)
 async def test_large_results_survive_a_crash_of_the_leader(cluster: Cluster) -> None:
     leader, follower, _ = await roles(cluster)

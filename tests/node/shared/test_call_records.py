@@ -38,6 +38,8 @@ from tests.support.machines import Tally
 from tests.support.releases.journal import Journal
 from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
 
+pytestmark = pytest.mark.usefixtures("no_listening")
+
 LOG = logging.getLogger("tests.call_records")
 
 
@@ -122,6 +124,7 @@ async def warning_for(cluster: SimulatedCluster, node: SimulatedNode, name: str)
 # -- methods whose failure stops the node ---------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("method", ENDINGS)
 @pytest.mark.parametrize("name", ["snapshot", "restore"])
@@ -140,6 +143,7 @@ async def test_the_node_fails_with_the_name_of_the_method(
     assert str(failure.value) in messages(caplog, logging.ERROR)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("method", ENDINGS)
 async def test_an_ending_of_apply_fails_its_entry(
@@ -150,6 +154,7 @@ async def test_an_ending_of_apply_fails_its_entry(
             await raft.propose(b"entry")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("name", ["apply", "snapshot", "digest"])
 async def test_a_method_that_cancels_its_task_fails_the_node(
@@ -227,6 +232,7 @@ class Refusing(Tally):
         raise RejectEntry("no such key") if data else KeyError(data)
 
 
+@pytest.mark.slow
 @simulated(1, machine=Refusing, raft_config=FEW_HEARTBEATS)
 async def test_a_warning_ends_and_a_refused_query_causes_none(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
@@ -266,6 +272,7 @@ class SlowDigest(Tally):
         return self.encode()
 
 
+@pytest.mark.slow
 @simulated(0, machine=SlowDigest, state_check_interval=1, raft_config=FEW_HEARTBEATS)
 async def test_a_slow_digest_takes_a_hundredth_of_the_time(cluster: SimulatedCluster) -> None:
     await cluster.start(2, first_leader=1)
@@ -275,6 +282,7 @@ async def test_a_slow_digest_takes_a_hundredth_of_the_time(cluster: SimulatedClu
         assert node.machine.digests in (3, 4)  # after 1, 51 and 101 s, and maybe at the start
 
 
+@pytest.mark.slow
 @simulated(0, machine=SlowDigest, state_check_interval=1, raft_config=FEW_HEARTBEATS)
 async def test_a_member_that_catches_up_does_not_repeat_each_slow_digest(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
@@ -333,6 +341,7 @@ async def test_a_callback_that_delays_the_end_of_a_leadership_is_named(
 # -- methods whose body has no effect -------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("restore", [generate, generate_async, create_machine])
 async def test_a_restore_that_cannot_have_changed_the_state_fails(
@@ -365,6 +374,7 @@ class ExitingEntry(AbstractLogEntry):
         sys.exit(0)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_an_exit_in_decode_fails_only_its_proposal(tmp_path: Path) -> None:
     async with real_node(Journal(ExitingEntry), tmp_path) as raft:

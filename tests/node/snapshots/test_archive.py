@@ -16,7 +16,7 @@ from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("no_listening")]
 
 SETTINGS: dict[str, Any] = {"snapshot_keep_entries": 0}
 
@@ -26,6 +26,7 @@ def small_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Config, "_compaction_batch_entries", 7)
 
 
+@pytest.mark.slow
 async def test_compacted_entries_are_archived(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -67,6 +68,7 @@ async def test_the_working_directory_may_change(
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
+@pytest.mark.slow
 async def test_entries_stay_in_the_log_if_archiving_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -55,6 +55,7 @@ async def test_abandoned_backups_are_limited_and_end(cluster: SimulatedCluster) 
     await download(leader)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_backup_over_the_simulated_network(cluster: SimulatedCluster) -> None:
     leader, node = await cluster.leader(), await follower(cluster)
@@ -63,6 +64,7 @@ async def test_a_backup_over_the_simulated_network(cluster: SimulatedCluster) ->
     assert b"acknowledged" in data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_leader", [False, True])
 @simulated()
 async def test_an_isolated_member_needs_stale(cluster: SimulatedCluster, is_leader: bool) -> None:

@@ -13,6 +13,8 @@ from raftify.config import Config
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.slow
+
 
 def flip_a_bit(path: Path) -> None:
     data = bytearray(path.read_bytes())
@@ -20,7 +22,6 @@ def flip_a_bit(path: Path) -> None:
     path.write_bytes(data)
 
 
-@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("damage", [flip_a_bit, Path.unlink])
 async def test_a_leader_replaces_a_corrupted_snapshot(

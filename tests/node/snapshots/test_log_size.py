@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raftify.node.snapshots.compaction import AppliedSizes
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
@@ -11,6 +13,7 @@ from tests.support.simulation import simulated
 KIB = 1024
 
 
+@pytest.mark.slow
 @simulated(1, snapshot_bytes=256 * KIB, snapshot_keep_bytes=64 * KIB)
 async def test_large_entries_do_not_fill_the_disk(cluster: SimulatedCluster) -> None:
     """Before, 10,000 entries were kept, whatever their size: 10 GiB with entries of 1 MiB."""

@@ -17,6 +17,7 @@ from tests.support.inspection import inside
 from tests.support.simulation import simulated
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_old_term", [False, True])
 @simulated(2)
 async def test_a_rejected_snapshot_is_deleted(cluster: SimulatedCluster, is_old_term: bool) -> None:

@@ -12,6 +12,8 @@ from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside
 from tests.support.simulation import simulated, tally
 
+pytestmark = pytest.mark.slow
+
 
 async def request_snapshot(node: SimulatedNode) -> None:
     executor = inside(node).part(ReadyLoopExecutor)
@@ -50,7 +52,6 @@ async def test_a_requested_snapshot_replaces_the_state_at_the_same_index(
         await request_snapshot(leader)
 
 
-@pytest.mark.slow
 @simulated()
 async def test_an_own_snapshot_does_not_replace_a_requested_one(cluster: SimulatedCluster) -> None:
     """The follower takes a snapshot of its state while it receives that of the leader."""

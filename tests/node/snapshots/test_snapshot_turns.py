@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftify.node.snapshots.turns import SnapshotTurns
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.inspection import inside
 from tests.support.simulation import simulated
+
+pytestmark = pytest.mark.slow
 
 
 @simulated()

@@ -12,6 +12,9 @@ from tests.node.repeated_calls.test_callers import restore, take_backup
 from tests.node.time.diaries import YEAR, Diary, clock_problems, lines_of, time_error, time_of
 from tests.support.simulation import simulated, stop_all
 
+pytestmark = pytest.mark.slow
+
+
 EXACT = pytest.approx(0, abs=0.1)
 
 

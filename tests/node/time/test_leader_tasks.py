@@ -15,6 +15,7 @@ def with_tasks(*tasks):
     return type("WithTasks", (Log,), {"leader_tasks": tasks})
 
 
+@pytest.mark.slow
 def test_a_task_runs_once_in_each_term_and_only_on_the_leader():
     async def announce(raft, term):
         await raft.propose(b"%d" % raft.get_id())
@@ -76,6 +77,7 @@ def test_the_raft_of_a_deposed_task_writes_nothing(method):
     simulate(scenario, machine=with_tasks(keep))
 
 
+@pytest.mark.slow
 @simulated(machine=Shop)
 async def test_a_transfer_is_no_fault_of_a_task(cluster):
     client = cluster.client()

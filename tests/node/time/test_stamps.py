@@ -19,6 +19,7 @@ class AsyncDiary(Diary):
         return super().apply(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Diary, AsyncDiary])
 def test_restarts_and_undos_give_the_acknowledged_values(machine):
     async def scenario(cluster):
@@ -62,6 +63,7 @@ async def test_a_snapshot_inside_a_batch_has_its_stamp(cluster):
     assert len({*map(time_of, results)}) == 1
 
 
+@pytest.mark.slow
 @simulated(machine=Diary)
 async def test_the_largest_proposal_has_room_for_a_stamp(cluster):
     line = await cluster.client().propose(bytes(Config().max_proposal_bytes))
@@ -76,6 +78,7 @@ async def roll_out(cluster, machine):
     await asyncio.sleep(3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", [Diary, AsyncDiary])
 def test_migrate_has_the_present_time_also_after_a_failed_attempt(base):
     @dataclass
@@ -138,6 +141,7 @@ class Misuses(Diary):
 FOUND = set()
 
 
+@pytest.mark.slow
 @simulated(machine=Misuses, state_check_interval=1)
 async def test_no_other_method_gets_a_value_that_differs_between_members(cluster):
     FOUND.clear()

@@ -127,6 +127,7 @@ def test_a_program_keeps_its_own_names():
     assert pickle.loads(pickle.dumps(vars(Attributes()))) == {"now": 5}
 
 
+@pytest.mark.slow
 class TestShop(StateMachineSuite):
     make = staticmethod(shops.Shop)
 

@@ -15,6 +15,8 @@ from tests.robustness.attacks.resource_exhaustion import RESOURCE_EXHAUSTION
 from tests.robustness.state_machine import FOR_ANOTHER_CLUSTER, Sink
 from tests.support.attacks.target import Attack
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.release
 @pytest.mark.real

@@ -34,6 +34,8 @@ from tests.robustness.chaos.volumes import Directory
 from tests.robustness.chaos.workload import Workload
 from tests.support.network.proxy import ProxyNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("error", [StorageFull(), StorageCorrupted(), NodeRemoved()])
 def test_exit_code_of_disk_errors_and_removals(error: Exception) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.network.proxy import ProxyNetwork
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 #: Time without data after which a direction counts as blocked, in seconds.
 SILENCE = 0.3

@@ -19,6 +19,9 @@ from tests.robustness.chaos.volumes import Directory
 from tests.robustness.state_machine import Write
 from tests.support.network.proxy import ProxyNetwork
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).resolve().parents[3]
 
 

@@ -13,6 +13,9 @@ from tests.robustness.load.growth import TOLERANCE, judge, judge_restarts, regre
 from tests.robustness.load.samples import SampleFile
 from tests.robustness.process_metrics import Sample
 
+pytestmark = pytest.mark.slow
+
+
 IDLE = Sample(
     seconds=0, phase="steady", who="node-1", memory_kib=28_000, resident_kib=60_000,
     descriptors=34, threads=12, tasks=21, objects=35_000, disk_kib=2_700, log_kib=1_300,

@@ -6,6 +6,8 @@ import pytest
 
 from tests.robustness.load.register_checker import RegisterChecker
 
+pytestmark = pytest.mark.slow
+
 
 def written(*values: str, unknown: tuple[str, ...] = ()) -> RegisterChecker:
     """Return a checker after sequential writes of `values`."""

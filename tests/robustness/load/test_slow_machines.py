@@ -15,6 +15,9 @@ from raftify.transport.connection.authority import Authority
 from tests.support.cli_process import Servers
 from tests.support.programs import needs_proc, read_until
 
+pytestmark = pytest.mark.slow
+
+
 SHARE = 0.05
 #: Seconds between two checks. A process can save no more CPU time than this.
 STEP = 0.005

@@ -7,9 +7,13 @@ import random
 from typing import cast
 from unittest.mock import Mock
 
+import pytest
+
 from examples.support.children import Child, ChildFailed
 from tests.robustness.load.__main__ import client_errors
 from tests.robustness.load.traffic import Traffic
+
+pytestmark = pytest.mark.slow
 
 
 class FakeNode:

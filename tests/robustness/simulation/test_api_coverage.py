@@ -14,6 +14,9 @@ from raftify.client.client import RaftServiceClient
 from raftify.testing import fault_injection
 from tests.robustness.simulation import watch_client
 
+pytestmark = pytest.mark.slow
+
+
 #: The variables and attributes that hold objects of each class. `changes` is one of both.
 VARIABLES: dict[type, set[str]] = {
     Raft: {"raft", "facade", "changes"},

@@ -7,6 +7,8 @@ from collections import Counter
 from contextlib import suppress
 from random import Random
 
+import pytest
+
 from raftify.config import Config
 from raftify.core.types import Message, MessageType, Role
 from raftify.testing.fault_injection.context import NotPossible, RunContext
@@ -27,6 +29,8 @@ from tests.robustness.simulation.compound_faults import (
 )
 from tests.robustness.simulation.helpers import context_of
 from tests.support.inspection import inside
+
+pytestmark = pytest.mark.slow
 
 
 class TruncationCounter(LogInvariant):

@@ -34,6 +34,8 @@ from raftify.testing.simulation import InvariantFailure
 from raftify.testing.simulation.node import SimulatedNode
 from tests.robustness.simulation import full_run
 
+pytestmark = pytest.mark.slow
+
 
 def test_default_run_passes() -> None:
     report = run_seed(1, seconds=8)

@@ -25,6 +25,9 @@ from tests.robustness.simulation.bootstrap import BootstrapMethod, draw_bootstra
 from tests.robustness.simulation.full_run import run_seed
 from tests.support.forked_python import PYTHON
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).resolve().parents[3]
 
 

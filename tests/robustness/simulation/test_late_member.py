@@ -2,10 +2,14 @@
 
 import asyncio
 
+import pytest
+
 from raftify.testing.simulation.network import LinkConditions
 from tests.support.releases.failures import BAD, begin
 from tests.support.releases.ledger import Book
 from tests.support.releases.site import at_site
+
+pytestmark = pytest.mark.slow
 
 
 @at_site()

@@ -24,6 +24,8 @@ from tests.robustness.simulation.membership_changes import (
 )
 from tests.support.inspection import inside
 
+pytestmark = pytest.mark.slow
+
 
 def test_pending_change_is_repeated_for_one_second() -> None:
     async def scenario(cluster: SimulatedCluster[Store]) -> None:

@@ -10,8 +10,8 @@ import pytest
 from scripts.mutation.table import recorded_seeds
 from tests.robustness.simulation.kinds import load_run
 
-#: These seeds find half of the faults.
-FAST = [("core", 1), ("full", 1), ("rollout", 1)]
+#: These seeds find the most faults for their time.
+FAST = [("core", 1), ("core", 46), ("focused", 5), ("focused", 27), ("focused", 66)]
 SLOW = [pytest.param(*run, marks=pytest.mark.slow) for run in recorded_seeds() if run not in FAST]
 
 

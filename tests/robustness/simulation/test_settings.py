@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from raftify.config import Config
 from raftify.testing.fault_injection.context import draw_node_config, draw_run_config
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.robustness.simulation.helpers import context_of
 from tests.robustness.simulation.requests import rolling_config_change
+
+pytestmark = pytest.mark.slow
 
 
 def test_rolling_config_change_restarts_all_nodes() -> None:

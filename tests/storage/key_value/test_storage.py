@@ -124,6 +124,7 @@ def test_an_emptied_store_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
         KeyValueStorage.create(SqliteStore, tmp_path)
 
 
+@pytest.mark.slow
 @needs_rocksdb
 def test_a_directory_opens_only_with_its_backend(tmp_path: Path) -> None:
     """With a new log beside the existing one, the node could vote twice in a term."""

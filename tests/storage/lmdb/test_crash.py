@@ -48,6 +48,7 @@ def test_kill_at_each_system_call_leaves_a_complete_state(
     assert not died.keys() & {"StorageCorrupted", "something else"}
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize(
     "backend", ["lmdb", "sqlite", pytest.param("rocksdb", marks=needs_rocksdb)]

@@ -22,6 +22,7 @@ from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.support.forked_python import PYTHON
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bytes_left", [0, 1, 100, PAGE - 1, PAGE, 2 * PAGE, 3 * PAGE, 0.5, -1])
 def test_truncated_log_is_reported_as_corrupted(tmp_path: Path, bytes_left: float) -> None:
     """A truncated log must not look like a shorter one (camunda/camunda#6098, neo4j/neo4j#8726)."""
@@ -60,6 +61,7 @@ def test_unknown_file_is_not_modified(tmp_path: Path) -> None:
     assert file.read_bytes() == random.Random(1).randbytes(100_000)
 
 
+@pytest.mark.slow
 def test_no_new_log_is_created_beside_snapshots(tmp_path: Path) -> None:
     """The node would have lost its votes (databendlabs/openraft#2002)."""
     make_log(tmp_path)
@@ -122,6 +124,7 @@ def test_checksum_is_verified_when_reading_after_a_seek(tmp_path: Path, offsets:
     storage.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [44, 144], ids=["flags", "transaction number"])
 def test_damage_that_lmdb_verify_accepts_is_detected(tmp_path: Path, offset: int) -> None:
     """LMDB would abort the process, or continue with the transaction before the last one."""

@@ -57,6 +57,7 @@ def test_snapshot_and_compaction_free_a_full_map(tmp_path: Path, size: int) -> N
         assert list(reader.verify()) == []
 
 
+@pytest.mark.slow
 def test_full_map_can_be_enlarged(tmp_path: Path) -> None:
     storage = LmdbStorage.create(tmp_path, Config(lmdb_map_size=2 * MIB))
     storage.initialize(IDENTITY, MEMBERS)
@@ -104,6 +105,7 @@ print(storage.last_index() - last)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a limit on the size of files")
 def test_full_disk_loses_no_data(tmp_path: Path) -> None:

@@ -57,6 +57,7 @@ def test_directory_can_be_opened_only_once(tmp_path: Path) -> None:
     LmdbStorage.create(tmp_path).close()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_directory_is_locked_until_the_other_process_ends(tmp_path: Path) -> None:
     script = (

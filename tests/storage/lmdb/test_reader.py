@@ -156,6 +156,7 @@ storage.close()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_reader_follows_an_increased_map_size(tmp_path: Path) -> None:
     storage = LmdbStorage.create(tmp_path, Config(lmdb_map_size=2 << 20))
@@ -177,6 +178,7 @@ with reader._env.reading():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_killed_reader_does_not_prevent_page_reuse(tmp_path: Path) -> None:
     """LMDB keeps the pages for a killed reader until `reader_check` is called."""
@@ -240,6 +242,7 @@ class _Follower:
         self._process.communicate()
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("end", [296, 340, 5000])
 def test_entries_can_be_replaced_while_they_are_listed(
@@ -259,6 +262,7 @@ def test_entries_can_be_replaced_while_they_are_listed(
         assert after[2:] == make_entries(402, min(end, 3002), term=3)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("end", [296, 340, 5000])
 def test_entries_can_be_replaced_while_they_are_verified(
@@ -300,6 +304,7 @@ sys.exit(1)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("mistake", ["copy", "second reader"])
 def test_a_node_keeps_its_locks_if_its_program_opens_the_files(

@@ -98,6 +98,7 @@ def check_stops(directory: Path, message: str) -> None:
     assert {path: path.read_bytes() for path in before} == before
 
 
+@pytest.mark.slow
 def test_appends_need_no_transaction_and_survive_a_crash(storage: LmdbStorage) -> None:
     first = storage._env.last_txn_id()
     for _ in range(12):  # the file is filled twice
@@ -136,6 +137,7 @@ def test_a_clean_stop_moves_all_entries_to_lmdb(storage: LmdbStorage) -> None:
     check_log(path_of(storage), LAST)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("half", [0, HALF])
 @pytest.mark.parametrize("index", [2, 3, LAST - 1, LAST])
 def test_one_damaged_area_loses_nothing(
@@ -329,6 +331,7 @@ def test_a_node_starts_on_a_full_disk_after_a_crash() -> None:
     assert disk.open().entries(2, LAST + 4) == make_entries(2, LAST + 4, size=10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [10, 5000])
 def test_a_power_failure_in_each_write_keeps_the_acknowledged_entries(size: int) -> None:
     """The writes create, fill, reuse and remove the file. One bit flips after each failure."""

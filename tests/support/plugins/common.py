@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-# This import also compiles raftify once, before xdist starts its workers.
+# These imports also compile raftify once, before xdist starts its workers.
+from raftify.cluster import discovery
 from tests.support.local_cluster import LocalCluster, LocalNode
 
 # Config.load reads all variables RAFTIFY_* as settings, also in the programs that tests start.
@@ -43,7 +44,13 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 @pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[LocalNode]:
+def no_listening(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the only voter lead at once. It would first wait for the calls of another cluster."""
+    monkeypatch.setattr(discovery, "MAX_LISTEN", 0.0)
+
+
+@pytest.fixture
+async def node(tmp_path: Path, no_listening: None) -> AsyncIterator[LocalNode]:
     """The leader of a cluster of one real node."""
     async with LocalCluster(tmp_path) as cluster:
         yield await cluster.bootstrap()

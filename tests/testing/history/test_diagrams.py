@@ -19,6 +19,9 @@ from tests.testing.history.histories import (
     unknown,
 )
 
+pytestmark = pytest.mark.slow
+
+
 STALE = [
     ok("alice", KV.put("x", "<old>"), None, 0, 1),
     unknown("carol", KV.put("x", "lost"), 0.5),

@@ -34,6 +34,9 @@ from tests.testing.history.histories import (
     unknown,
 )
 
+pytestmark = pytest.mark.slow
+
+
 LINEARIZABLE: dict[str, list[Operation]] = {
     "empty history": [],
     "sequential operations": [

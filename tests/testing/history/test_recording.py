@@ -13,6 +13,9 @@ from raftify.testing.history import History, KeyValue, Operation, Outcome, Recor
 from tests.support.forked_python import PYTHON
 from tests.testing.history.histories import KV, failed, ok, unknown
 
+pytestmark = pytest.mark.slow
+
+
 ALL_OUTCOMES = History(
     [
         ok("a", KV.put("x", b"\x00\xff"), None, 0, 1),

@@ -24,6 +24,8 @@ from tests.testing.history.histories import (
     unknown,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def linearization_of(
     operations: Sequence[Operation], write_order: Sequence[Operation], model: Model[Any]

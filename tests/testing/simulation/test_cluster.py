@@ -27,6 +27,8 @@ from raftify.testing.simulation.trace import Ended, Restored, Started
 from tests.support.inspection import inside
 from tests.support.machines import PlainTally, Tally
 
+pytestmark = pytest.mark.slow
+
 
 class Recording(Observer):
     """Records all calls of its methods."""

@@ -10,6 +10,8 @@ import pytest
 
 from tests.testing.simulation.crash_sweep import at_await, in_write, sweep
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("power_lost", [True, False], ids=["power lost", "kill -9"])
 @pytest.mark.parametrize(("leads", "least"), [(True, 60), (False, 25)], ids=["leader", "follower"])

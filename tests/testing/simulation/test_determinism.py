@@ -15,6 +15,8 @@ from raftify.testing.simulation import SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.trace import Applied, Event, Persisted, Sent
 from tests.testing.simulation.simulated_lives import run_seed
 
+pytestmark = pytest.mark.slow
+
 
 class Constant(AbstractStateMachine):
     """Has a constant state and returns a constant result."""

@@ -24,6 +24,8 @@ from raftify.testing.suites.storage_data import (
     take_step,
 )
 
+pytestmark = pytest.mark.slow
+
 
 class TestSimulatedDisk(DurableStorageSuite):
     """If the suite opens the disk again without closing it, the last process was killed."""

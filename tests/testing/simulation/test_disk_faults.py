@@ -27,6 +27,9 @@ from raftify.testing.suites.storage_data import (
 )
 from tests.testing.simulation.disk_lives import StorageRun
 
+pytestmark = pytest.mark.slow
+
+
 SEEDS = range(80)
 #: Without a cache, so that all entries are read from the disk.
 CONFIG = Config(entry_cache_bytes=0)

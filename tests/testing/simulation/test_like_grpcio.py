@@ -18,6 +18,8 @@ from raftify.testing.simulation.network import Host
 from raftify.transport.connection.channel import _try_to_connect, create_server, open_channel
 from tests.support.machines import Tally
 
+pytestmark = pytest.mark.slow
+
 
 class Service:
     """Handlers that read from their context, as those of a node do."""

@@ -16,6 +16,8 @@ import pytest
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
 
+pytestmark = pytest.mark.slow
+
 
 def run(make: Callable[[SimulatedLoop], Coroutine[Any, Any, None]]) -> SimulatedLoop:
     loop = SimulatedLoop()

@@ -17,6 +17,9 @@ from raftify.testing.simulation.trace import Delivered, Disturbed, Dropped, Sent
 from tests.support.inspection import inside
 from tests.support.machines import Tally
 
+pytestmark = pytest.mark.slow
+
+
 Scenario = Callable[[SimulatedCluster[Tally]], Awaitable[None]]
 
 

@@ -12,6 +12,8 @@ from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.testing.simulation.instrumentation import Latency, SimulatedWorker
 from tests.support.machines import Tally
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("reads", [1, 3])
 def test_a_call_takes_effect_before_the_selected_read(reads: int) -> None:

@@ -18,6 +18,8 @@ from raftify.testing.simulation import (
 from raftify.testing.simulation.trace import Failed, InjectedFault
 from tests.support.machines import Tally
 
+pytestmark = pytest.mark.slow
+
 
 def traced(scenario: Callable[[SimulatedCluster[Tally]], object], seed: int = 0) -> Trace:
     """Return the trace of a run of `scenario` with three nodes."""

@@ -5,12 +5,16 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
+import pytest
+
 from raftify import AbstractStateMachine, Config
 from raftify.testing.fault_injection import Workload, run_seed
 from raftify.testing.history import History, Model, Recorder, check
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.support.typed_counter import Add, GetTotal, Total, TypedCounter
+
+pytestmark = pytest.mark.slow
 
 
 class CounterModel(Model[int]):

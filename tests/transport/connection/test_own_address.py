@@ -108,6 +108,7 @@ async def test_a_permanent_problem_ends_the_start(host: str) -> None:
     await transport.stop(grace=0)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_nodes_behind_published_ports(tmp_path: Path) -> None:
     """The nodes listen on other ports than those to which the others connect."""
@@ -147,6 +148,7 @@ async def test_the_advertised_name_need_not_be_known_locally() -> None:
         assert await raft.propose(b"entry") == b"entry:1"
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("second", ["127.0.0.2", "127.0.0.1"])
 async def test_a_name_with_two_addresses_and_a_secret(
@@ -214,6 +216,7 @@ async def test_a_failure_in_grpc_reports_its_cause(
     assert isinstance(raised.value, AddressInUse) == is_taken
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("others", [[], [FOREIGN]])
 async def test_a_name_with_only_loopback_addresses_ends_the_start(

@@ -59,6 +59,7 @@ async def latencies(read_seconds: Callable[[int], float], distance: float = 0) -
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.002, 0.04, 0.14])
 @virtual_time
 async def test_the_latency_of_a_slow_receiver_settles(seconds: float) -> None:
@@ -72,6 +73,7 @@ async def test_a_near_receiver_that_keeps_up_causes_no_delay() -> None:
     assert max(await latencies(lambda _: 0, distance=0.01)) == pytest.approx(0.01, abs=1e-4)
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_a_distant_receiver_causes_delays_of_less_than_a_fifth_of_a_round_trip() -> None:
     result = await latencies(lambda _: 0, distance=0.1)

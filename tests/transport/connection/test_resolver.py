@@ -83,6 +83,7 @@ async def test_an_open_channel_keeps_its_addresses_only_without_an_answer(
         await dialer._connect()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("ips")
 async def test_the_certificate_needs_the_name_and_not_its_address(
     machines: Machines, tmp_path: Path

@@ -89,6 +89,7 @@ def contents_of(directory: Path) -> list[bytes]:
     return contents
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("of_cluster", "own", "reason"),
     [
@@ -167,6 +168,7 @@ async def test_the_secret_changes_in_three_steps_without_downtime(tmp_path: Path
                 await client.admin.inspect()
 
 
+@pytest.mark.slow
 async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path) -> None:
     def client_with(role: str) -> Any:
         directory = issue_from_secret([OLD], tmp_path, role, role, days=1)

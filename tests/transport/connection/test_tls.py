@@ -156,6 +156,7 @@ async def wait_until_unreachable(sender: Running, receiver: Running, *, times: i
 
 
 class TestClients:
+    @pytest.mark.slow
     async def test_a_client_without_tls_is_rejected(self, one: Running) -> None:
         error = await call_error(one.address, None)
         assert isinstance(error, CertificateRejected)
@@ -187,6 +188,7 @@ class TestClients:
         bare = TlsConfig(ca_cert=authority.ca_cert, require_client_cert=False)
         assert await ask(one.address, bare) == 77
 
+    @pytest.mark.slow
     async def test_a_client_of_another_authority_is_rejected(
         self, one: Running, untrusted: Authority, combined_authorities: Path
     ) -> None:
@@ -196,6 +198,7 @@ class TestClients:
         assert "the node may have rejected the certificate" in str(error)
         assert one.node.calls == []
 
+    @pytest.mark.slow
     async def test_the_client_rejects_a_node_of_another_authority(
         self, machines: Machines, authority: Authority, untrusted: Authority
     ) -> None:
@@ -212,6 +215,7 @@ class TestDates:
         """pytest 8 gives these tests the same `tmp_path`, and the cache knows files by path."""
         files_of.cache_clear()
 
+    @pytest.mark.slow
     async def test_the_expired_certificate_of_a_node_is_rejected(
         self, machines: Machines, tmp_path: Path
     ) -> None:
@@ -225,6 +229,7 @@ class TestDates:
         assert isinstance(error, CertificateRejected)
         assert "has expired" in str(error)
 
+    @pytest.mark.slow
     async def test_the_expired_certificate_of_a_client_is_rejected(
         self, machines: Machines, tmp_path: Path
     ) -> None:
@@ -263,6 +268,7 @@ class TestNames:
         assert "is not issued for the host name that was used" in str(error)
         assert one.node.calls == []
 
+    @pytest.mark.slow
     async def test_certificates_without_a_host_use_a_common_name(
         self, machines: Machines, authority: Authority
     ) -> None:
@@ -274,6 +280,7 @@ class TestNames:
         error = await call_error(one.address, other)
         assert "is not issued for the DNS name 'others.raft'" in str(error)
 
+    @pytest.mark.slow
     async def test_another_node_at_the_address_of_a_peer_is_rejected(
         self, machines: Machines, authority: Authority
     ) -> None:
@@ -356,6 +363,7 @@ class StrictNode(FakeNode):
 
 
 class TestReplacedFiles:
+    @pytest.mark.slow
     async def test_new_connections_use_the_new_certificates(
         self, machines: Machines, tmp_path: Path
     ) -> None:
@@ -367,6 +375,7 @@ class TestReplacedFiles:
         replace_files(authority, "node", "new.raft")
         assert await ask(one.address, client) == 77
 
+    @pytest.mark.slow
     async def test_relative_paths_after_a_change_of_the_working_directory(
         self, machines: Machines, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -378,6 +387,7 @@ class TestReplacedFiles:
         monkeypatch.chdir("/")
         assert await ask(one.address, client) == 77
 
+    @pytest.mark.slow
     async def test_a_rejected_peer_is_accepted_with_a_new_certificate(
         self, machines: Machines, tmp_path: Path
     ) -> None:
@@ -394,6 +404,7 @@ class TestReplacedFiles:
         await one.node.until(lambda: one.node.received)
         assert one.node.received[0].from_ == 2
 
+    @pytest.mark.slow
     async def test_files_that_do_not_match_are_ignored(
         self, machines: Machines, tmp_path: Path, caplog: pytest.LogCaptureFixture
     ) -> None:
@@ -414,6 +425,7 @@ class TestReplacedFiles:
         assert await ask(one.address, client) == 77
         assert files_of(settings).current().version == 1
 
+    @pytest.mark.slow
     @pytest.mark.parametrize("curve", [ec.SECP521R1(), ec.BrainpoolP256R1(), None])
     async def test_a_key_that_grpc_lacks_is_ignored(
         self, machines: Machines, tmp_path: Path, curve: ec.EllipticCurve | None
@@ -426,6 +438,7 @@ class TestReplacedFiles:
         with pytest.raises(ConfigError, match="gRPC does not support the key"):
             Config(tls=authority.node("node"))
 
+    @pytest.mark.slow
     async def test_other_keys_of_grpc_are_used(self, machines: Machines, tmp_path: Path) -> None:
         authority = Authority(tmp_path)
         one = await machines.start(1, config=Config(tls=(settings := authority.node("node"))))
@@ -435,6 +448,7 @@ class TestReplacedFiles:
             assert await ask(one.address, authority.tls("client", "client")) == 77
             assert files_of(settings).current().version == version
 
+    @pytest.mark.slow
     async def test_a_certificate_that_is_not_for_a_node_is_ignored(
         self, machines: Machines, tmp_path: Path
     ) -> None:
@@ -443,6 +457,7 @@ class TestReplacedFiles:
         replace_files(authority, "node", "client")
         assert await ask(one.address, authority.tls("client", "client")) == 77
 
+    @pytest.mark.slow
     async def test_files_of_a_windows_editor(self, machines: Machines, tmp_path: Path) -> None:
         authority = Authority(tmp_path)
         node, client = authority.node("node"), authority.tls("client", "client")
@@ -451,6 +466,7 @@ class TestReplacedFiles:
         one = await machines.start(1, config=Config(tls=node))
         assert await ask(one.address, client) == 77
 
+    @pytest.mark.slow
     async def test_deleted_files_do_not_affect_the_node(
         self, machines: Machines, tmp_path: Path
     ) -> None:

@@ -69,6 +69,7 @@ async def test_a_closed_port() -> None:
                 await dialer.stub(timeout=10)
 
 
+@pytest.mark.slow
 async def test_a_program_that_never_responds() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         async with dialing(f"127.0.0.1:{silent.getsockname()[1]}") as dialer:

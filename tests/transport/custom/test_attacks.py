@@ -55,6 +55,7 @@ class Eavesdropper:
         return response
 
 
+@pytest.mark.slow
 async def test_a_request_without_a_valid_signature_is_not_decoded_and_changes_nothing(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -98,6 +99,7 @@ async def test_no_request_makes_a_node_open_its_directory(tmp_path: Path) -> Non
     assert [*tmp_path.iterdir()] == []  # noqa: ASYNC240
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_a_stream_is_read_only_up_to_a_size_and_a_time() -> None:
     async def stream(part: bytes, *, count: int, pause: float = 0) -> AsyncIterator[bytes]:
@@ -121,6 +123,7 @@ async def test_a_client_with_another_secret_is_told_so() -> None:
         assert await cluster.counts() == {}
 
 
+@pytest.mark.slow
 async def test_a_cluster_can_change_its_secret() -> None:
     new = generate_secret()
     async with cluster_of(0) as cluster:
@@ -148,6 +151,7 @@ async def test_an_old_response_fits_no_other_request() -> None:
         assert not old
 
 
+@pytest.mark.slow
 async def test_a_forged_refusal_does_not_cause_a_second_write() -> None:
     async def refuse(address: str, request: bytes, send: Network) -> bytes:
         response = await send(address, request)
@@ -170,6 +174,7 @@ async def test_a_replay_repeats_no_write() -> None:
         assert await cluster.counts() == {"plain": 1, "second": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_eager", [False, True] if sys.version_info >= (3, 12) else [False])
 async def test_the_secret_alone_does_not_make_a_member(is_eager: bool) -> None:
     if is_eager:  # the node then refuses the call inside `create_task`
@@ -188,6 +193,7 @@ async def test_the_secret_alone_does_not_make_a_member(is_eager: bool) -> None:
         assert state.term == term
 
 
+@pytest.mark.slow
 async def test_a_request_in_many_steps_has_a_limit() -> None:
     async with cluster_of(1, max_send_queue_bytes=1 << 20) as cluster:
         network = SignedNetwork(cluster.network("client"), Config(secret=SECRET), Random())
@@ -195,6 +201,7 @@ async def test_a_request_in_many_steps_has_a_limit() -> None:
             await NetworkCall(network, "n1:1", "Query", ()).send(bytes(10 << 20), 20)
 
 
+@pytest.mark.slow
 async def test_a_node_refuses_the_recorded_raft_messages_of_an_earlier_call() -> None:
     """They could be from an earlier cluster with the same UID, and would then fake a quorum."""
     recorded: list[bytes] = []

@@ -14,6 +14,8 @@ from tests.robustness.simulation import network_run
 from tests.support.machines import Tally
 from tests.support.simulation import stop_all
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_killed_leader_of_an_idle_cluster_is_replaced_before_the_election_timeout(
@@ -65,7 +67,6 @@ def test_one_seed_in_ten_has_a_custom_transport() -> None:
     assert 70 < sum(draw_run_config(seed).custom_transport for seed in range(1000)) < 130
 
 
-@pytest.mark.slow
 def test_a_run_with_snapshots_is_repeatable() -> None:
     first, second = (network_run.run_seed(0, seconds=15) for _ in range(2))
     assert first.digest == second.digest

@@ -10,6 +10,8 @@ import pytest
 
 from tests.robustness.chaos.power.model import LOSSES, PAGE_BYTES, SECTOR_BYTES, Disk, File, Folder
 
+pytestmark = pytest.mark.slow
+
 
 def contents(folder: File | Folder, path: str = "") -> dict[str, bytes]:
     """Return the content of each file by its path."""

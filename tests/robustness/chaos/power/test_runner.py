@@ -14,6 +14,8 @@ import pytest
 from examples.support.children import TOP
 from tests.robustness.chaos.power.faults import flip_bit
 
+pytestmark = pytest.mark.slow
+
 
 def run_chaos(results: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "tests.robustness.chaos", "--results", str(results)]

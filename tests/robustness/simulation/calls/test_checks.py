@@ -10,6 +10,8 @@ from tests.robustness.simulation.calls.callers import TIMEOUT, Record
 from tests.robustness.simulation.calls.checks import AppliedLog, check_effects, check_errors
 from tests.robustness.simulation.calls.ledgers import Kind, Pay
 
+pytestmark = pytest.mark.slow
+
 
 def record(number: int, outcome: int | RaftifyError, **fields: int) -> Record:
     return Record(Pay("a", number, Kind.GOOD, ""), 0.0, TIMEOUT, outcome=outcome, **fields)

@@ -15,6 +15,9 @@ from raftify.core.raw_node import RawNode
 from tests.robustness.simulation.core import core_run
 from tests.robustness.simulation.core.core_run import run_seed
 
+pytestmark = pytest.mark.slow
+
+
 METHODS = {name for name, _ in inspect.getmembers(RawNode, callable) if not name.startswith("_")}
 
 

@@ -6,6 +6,9 @@ import pytest
 
 from tests.robustness.simulation.focused.run import FOCUSES, run_seed
 
+pytestmark = pytest.mark.slow
+
+
 NAMES = [focus.fault.__name__ for focus in FOCUSES]
 
 
