@@ -2,10 +2,12 @@
 
     python -m scripts.mutation.hunt RUN SEED ...
     python -m scripts.mutation.hunt test ID
+    python -m scripts.mutation.hunt fast ID ...
 
 RUN is a kind of fault run. Prints one line of JSON for each seed: null if it has passed, and
 otherwise a description of the failure, which is the last line. ID selects a test of pytest. All its
-cases together get one such line.
+cases together get one such line. With `fast`, only the cases of `make test` run, and all IDs
+together get one line.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import redirect_stdout
 from types import FrameType
 from typing import Any
@@ -29,6 +31,8 @@ from raftify.errors import RaftifyError
 from raftify.testing.history import Inconclusive
 from tests.robustness.simulation.kinds import load_run
 
+#: The cases that run. None has the marker `release`, because CI must find each fault.
+_MARKERS = {"test": "not release", "fast": "not slow and not release"}
 #: A seed that needs more seconds of processor time has failed. Most need less than ten.
 _SEED_SECONDS = 120
 #: No further seed begins after these seconds of processor time. A fault that no seed finds would
@@ -65,24 +69,15 @@ def _on_timeout(_signal: int, _frame: FrameType | None) -> None:
     os._exit(0)
 
 
-def run_test(test: str) -> None:
-    """Run the cases of a test until one fails, and print the result.
-
-    The cases with the marker `release` do not run, because CI must find each fault.
-    """
+def run_tests(tests: Sequence[str], markers: str) -> None:
+    """Run the cases of `tests` that `markers` selects until one fails, and print the result."""
     plugin = _FirstFailure()
     with tempfile.TemporaryDirectory() as folder, redirect_stdout(sys.stderr):
-        options = [
-            "-qx",
-            "-m",
-            "not release",
-            "--tb=no",
-            "-pno:cacheprovider",
-            f"--basetemp={folder}",
-        ]
-        status = pytest.main([*options, test], [plugin])
-    if status != pytest.ExitCode.OK and plugin.failure is None:
-        sys.exit(f"pytest cannot run {test}")
+        options = ["-qx", "-m", markers, "--tb=no", "-pno:cacheprovider", f"--basetemp={folder}"]
+        status = pytest.main([*options, *tests], [plugin])
+    has_run = status in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
+    if not has_run and plugin.failure is None:
+        sys.exit(f"pytest cannot run {' '.join(tests)}")
     print(json.dumps(plugin.failure), flush=True)
 
 
@@ -143,7 +138,7 @@ def _with_causes(error: BaseException) -> list[BaseException]:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "test":
-        run_test(sys.argv[2])
+    if sys.argv[1] in _MARKERS:
+        run_tests(sys.argv[2:], _MARKERS[sys.argv[1]])
     else:
         main(sys.argv[1], map(int, sys.argv[2:]))

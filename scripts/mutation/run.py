@@ -2,13 +2,15 @@
 
 The faults are in `scripts/mutation/faults/*.toml` (see `table`). Each is applied to a copy of the
 package. A seed finds a fault if its run fails with the fault and passes without it. A fault can
-name tests instead. Each must fail by an assertion, and pass without the fault.
+name tests, too. Each must fail by an assertion, and pass without the fault.
 
 A change of the code changes what a seed does. If the recorded seed no longer finds its fault, the
 program searches for another one, and writes it into the table. Commit that change.
 
-The exit status is 1 if a fault is not found. It is 2 if a fault cannot be tested, for example
-because its seed or its test also fails without it.
+With `--fast`, a fault counts as found only if `make test` runs the seed or a test that finds it.
+
+The exit status is 1 if a fault is not found, or with `--fast` more than a third of them. It is 2 if
+a fault cannot be tested, for example because its seed or its test also fails without it.
 """
 
 from __future__ import annotations
@@ -33,6 +35,8 @@ from tests.support.arguments import count
 
 #: The runs and the tests need these folders beside the package.
 _COPIED = ("scripts/mutation", "tests", "examples")
+#: `make test` alone must find this share of the faults.
+_FAST_SHARE = 2 / 3
 
 
 class NotFound(Exception):
@@ -44,9 +48,11 @@ class Search:
 
     Args:
         last_seed: the search for a new seed ends with this one.
+        is_fast: only the seeds and the tests of `make test` count.
     """
 
-    def __init__(self, folder: Path, last_seed: int) -> None:
+    def __init__(self, folder: Path, last_seed: int, *, is_fast: bool) -> None:
+        self._is_fast = is_fast
         self._last_seed = last_seed
         self._recorded = table.recorded_seeds()
         self._passing: set[tuple[str, object]] = set()
@@ -58,7 +64,7 @@ class Search:
         shutil.copy(ROOT / "pyproject.toml", self._unmodified)  # the settings of pytest
 
     def finds(self, fault: Fault) -> bool:
-        """Return True if a seed finds `fault`, or all its tests do. Print the details.
+        """Return True if a seed and all its tests find `fault`. Print the details.
 
         Raises:
             InvalidFault: the fault does not match the source, or it cannot be tested.
@@ -68,15 +74,30 @@ class Search:
             shutil.copytree(self._unmodified, folder, ignore=shutil.ignore_patterns("__pycache__"))
         try:
             with fault.applied_to(folder):
-                if fault.tests:
-                    details = "; ".join(self._try_test(fault, folder, test) for test in fault.tests)
-                else:
-                    details = self._try_seeds(fault, folder)
+                details = (self._try_fast if self._is_fast else self._try_all)(fault, folder)
         except NotFound as error:
             print(f"NOT FOUND: {fault.name}: {error}", flush=True)
             return False
         print(f"found: {fault.name}: {details}", flush=True)
         return True
+
+    def _try_all(self, fault: Fault, folder: Path) -> str:
+        """Return how each test and a seed fail in `folder`, or raise NotFound."""
+        details = [self._try_test(fault, folder, test) for test in fault.tests]
+        if fault.run:
+            details.append(self._try_seeds(fault, folder))
+        return "; ".join(details)
+
+    def _try_fast(self, fault: Fault, folder: Path) -> str:
+        """Return how a recorded case of `make test` fails in `folder`, or raise NotFound."""
+        tests = [*fault.tests]
+        if fault.run:
+            tests.append(f"test_a_recorded_seed_passes[{fault.run}-{fault.seed}]")
+        (failure,) = self._hunt(folder, "fast", [*map(table.locate, tests)])
+        if failure is None:
+            raise NotFound("its seed and its tests are slow, or pass")
+        self._check_cause(fault, failure, "test", failure["test"])
+        return f"{failure['test']}: {failure['kind']}: {failure['what'][:150]}"
 
     def _try_test(self, fault: Fault, folder: Path, test: str) -> str:
         """Return how `test` fails in `folder`, or raise NotFound."""
@@ -137,6 +158,7 @@ def _parse() -> argparse.Namespace:
     add = parser.add_argument
     add("words", metavar="WORD", nargs="*", help="only faults with this text in their name or file")
     add("--part", action="append", choices=table.TABLES, help="only the faults of this table")
+    add("--fast", action="store_true", help="count only what `make test` finds")
     add("--sample", type=count, help="only this number of randomly chosen faults")
     add("--seeds", type=count, default=1000, help="limit for each fault (default: 1000)")
     add("--jobs", type=count, default=min(2, os.cpu_count() or 1))
@@ -154,13 +176,14 @@ def main() -> int:
             tempfile.TemporaryDirectory(prefix="raftify-mutants-") as folder,
             ThreadPoolExecutor(options.jobs) as pool,
         ):
-            search = Search(Path(folder), options.seeds)
+            search = Search(Path(folder), options.seeds, is_fast=options.fast)
             found = sum(pool.map(search.finds, faults))
     except InvalidFault as error:
         print(error, file=sys.stderr)
         return 2
     print(f"{found} of {len(faults)} faults were found")
-    return 0 if found == len(faults) else 1
+    share = _FAST_SHARE if options.fast else 1
+    return 0 if found >= share * len(faults) else 1
 
 
 if __name__ == "__main__":

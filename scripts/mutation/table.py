@@ -7,7 +7,8 @@ list `also` has more edits. CI runs each of these seeds. A new fault begins with
 
 A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin`, `run` and
 `seed`, it has the first words of its `promise`, and a list of `tests`. Each of them must find it.
-A fault of another part can also have `tests` instead of `run` and `seed`, as in `model.toml`.
+A fault of another part can also have `tests`: instead of `run` and `seed`, as in `model.toml`, or
+beside them, to record which test of `make test` finds it.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class Fault:
     Args:
         origin: the source of the rule that it breaks, or the first words of the promise.
         part: the name of its table.
-        run: the kind of fault run that must find it, as in `make sim`. Empty if it has `tests`.
+        run: the kind of fault run that must find it, as in `make sim`. Empty if only `tests` do.
         seed: the seed of that run which has found it.
         edits: applied together, in this order.
         tests: the names of the test functions that must find it.
@@ -163,10 +164,12 @@ def recorded_seeds() -> list[tuple[str, int]]:
 def locate(test: str) -> str:
     """Return pytest's id of the test function with the name `test`, or of `name[case]`.
 
+    A test that a class inherits has the name `Class::name`.
+
     Raises:
-        InvalidFault: there is not exactly one such function.
+        InvalidFault: there is not exactly one such function or class.
     """
-    files = _test_files().get(test.partition("[")[0], [])
+    files = _test_files().get(re.split(r"\[|::", test)[0], [])
     if len(files) != 1:
         raise InvalidFault(f"{len(files)} files define {test} instead of one; adjust the name")
     return f"{files[0]}::{test}"
@@ -178,13 +181,14 @@ _DEFINITION = re.compile(r"(?m)^(?:class (\w+)|( *)(?:async )?def (test_\w+)\()"
 
 @cache
 def _test_files() -> dict[str, list[str]]:
-    """Return the places of each test: `file` for a function, and `file::Class` for a method."""
+    """Return the places of each test and class: `file`, or `file::Class` for a method."""
     files: dict[str, list[str]] = {}
     for path in ROOT.glob("tests/**/test_*.py"):
         file, owner = path.relative_to(ROOT).as_posix(), ""
         for class_name, indent, name in _DEFINITION.findall(path.read_text(encoding="utf-8")):
             if class_name:
                 owner = class_name
+                files.setdefault(class_name, []).append(file)
             else:
                 files.setdefault(name, []).append(f"{file}::{owner}" if indent else file)
     return files
