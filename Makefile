@@ -115,8 +115,8 @@ bench: $(VENV)/.bench ## compare the speed with other systems; also NAME=downtim
 
 # The release check and its parts
 
-RELEASE_PARTS = check-package check-versions check-tests check-operations mutants check-model \
-  check-seeds check-chaos check-power check-files check-crashes check-attacks
+RELEASE_PARTS = check-package check-versions check-tests check-operations mutants check-fast \
+  check-model check-seeds check-chaos check-power check-files check-crashes check-attacks
 release-check: ## run `mutants` and each of the following parts, with logs in build/logs
 	@scripts/run_targets.sh $(RELEASE_PARTS)
 
@@ -129,10 +129,13 @@ check-versions: build/oldest/.test build/newest/.test ## `test` with other versi
 
 # One test at a time, because another one would delay its processes.
 check-tests: $(VENV)/.release ## the `release` tests
-	$(RUN) pytest -m release --ignore tests/external $(ARGS)
+	$(RUN) pytest -m release $(ARGS)
 
 check-operations: $(VENV)/.release ## the runbooks, the console and the files in deploy/
 	$(RUN) pytest tests/external/operations -m release --timeout 600 $(ARGS)
+
+check-fast: ## `test` alone finds two thirds of the deliberate faults
+	$(MAKE) mutants ARGS=--fast
 
 check-model: $(VENV)/.test ## the model checker with all its scopes, for ten minutes
 	$(RUN) tests.core.model $(ARGS)

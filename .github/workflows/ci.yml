@@ -40,7 +40,7 @@ jobs:
         os: [ubuntu-latest, macos-latest, windows-latest]
         python: ["3.12", "3.13", "3.14", "3.15"]
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 30
+    timeout-minutes: 90
     steps:
       # The tests compare files with expected output.
       - run: git config --global core.autocrlf false
@@ -55,9 +55,14 @@ jobs:
       - run: python -m examples.demo
       - if: runner.os == 'Linux'
         run: make test
+      # The slow tests need packages that the newest Python often lacks.
+      - if: runner.os == 'Linux' && matrix.python != '3.15'
+        run: make test-slow
       # Many other tests use functions of Linux.
       - if: runner.os != 'Linux'
-        run: python -m pytest tests/core tests/docs/test_readme.py tests/examples/test_three_nodes.py
+        run: >-
+          python -m pytest -m "not release" tests/core tests/docs/test_readme.py
+          tests/examples/test_three_nodes.py
 
   package:
     runs-on: ubuntu-latest

@@ -45,7 +45,10 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.fixture
 def no_listening(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the only voter lead at once. It would first wait for the calls of another cluster."""
+    """Let the only voter lead at once. It would first wait for the calls of another cluster.
+
+    With this fixture, `Raft.open` cannot create a cluster with several addresses.
+    """
     monkeypatch.setattr(discovery, "MAX_LISTEN", 0.0)
 
 

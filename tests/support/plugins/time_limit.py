@@ -23,7 +23,7 @@ For example, a test waits for an event that never comes, and its limit is 60 s:
    the remaining tests. With `WORKERS=0`, the run ends here.
 
 pytest also runs code of the tests outside of these phases: it imports the files, and calls `repr`
-for the report of a failure. Step 3 limits that code to `OUTSIDE_SECONDS`.
+for the report of a failure. Step 3 limits these to `OUTSIDE_SECONDS`.
 
 Each new time for step 3 starts a thread, which takes longer than most tests. So quick tests that
 follow each other share one.
@@ -143,6 +143,11 @@ def _end_forks_with_this_process() -> None:
 
 def pytest_collectstart(collector: pytest.Collector) -> None:
     _exit_after(collector.config, OUTSIDE_SECONDS)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    node.config.stash[_EXIT_TIME] = 0.0  # pytest has just cancelled the timer of `faulthandler`
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

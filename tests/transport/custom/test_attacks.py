@@ -174,7 +174,6 @@ async def test_a_replay_repeats_no_write() -> None:
         assert await cluster.counts() == {"plain": 1, "second": 1}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_eager", [False, True] if sys.version_info >= (3, 12) else [False])
 async def test_the_secret_alone_does_not_make_a_member(is_eager: bool) -> None:
     if is_eager:  # the node then refuses the call inside `create_task`
