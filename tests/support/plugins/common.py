@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 # These imports also compile raftify once, before xdist starts its workers.
-from raftify.cluster import discovery
+from raftify.cluster.discovery import Discovery
 from tests.support.local_cluster import LocalCluster, LocalNode
 
 # Config.load reads all variables RAFTIFY_* as settings, also in the programs that tests start.
@@ -45,11 +45,13 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.fixture
 def no_listening(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the only voter lead at once. It would first wait for the calls of another cluster.
+    """Let the only voter lead at once. It would first wait for the calls of another cluster."""
+    original = Discovery.has_listened
 
-    With this fixture, `Raft.open` cannot create a cluster with several addresses.
-    """
-    monkeypatch.setattr(discovery, "MAX_LISTEN", 0.0)
+    def has_listened(discovery: Discovery, **options: float) -> bool:
+        return discovery._state.is_only_voter or original(discovery, **options)
+
+    monkeypatch.setattr(Discovery, "has_listened", has_listened)
 
 
 @pytest.fixture
