@@ -19,6 +19,7 @@ from raftify.node.loop.proposals import RequestQueue
 from raftify.node.shared.loop_queue import ReadyLoopQueue
 from raftify.server.raft_node import RaftNode
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support import runs
 from tests.support.inspection import inside
 from tests.support.simulation import membership, simulated, tally
 
@@ -380,13 +381,13 @@ async def test_a_stopping_follower_finishes_its_forwarded_writes_and_refuses_new
         node.disk_latency = 0.2
     async with cluster.client() as client:
         relay = client._endpoints.node(follower.address, relay=True)
-        forwarded = relay.propose(b"forwarded", timeout=30)
+        forwarded = runs.propose(relay, b"forwarded", timeout=30)
         await cluster.until(lambda: len(inside(leader).part(RequestQueue).proposals) == 1)
         stopping = asyncio.create_task(follower.stop())
         await cluster.until(inside(follower).part(RaftNode)._stop.is_set)
 
         with pytest.raises(NoLeader):
-            await relay.propose(b"late", timeout=30)
+            await runs.propose(relay, b"late", timeout=30)
 
         assert await forwarded == b"forwarded:1"
     await stopping
@@ -404,7 +405,9 @@ async def test_a_stopping_follower_refuses_a_write_that_waits_for_a_leader(
         node.crash()
     await cluster.until(lambda: inside(follower).leader_id == 0)
     async with cluster.client() as client:
-        waiting = client._endpoints.node(follower.address, relay=True).propose(b"x", timeout=30)
+        waiting = runs.propose(
+            client._endpoints.node(follower.address, relay=True), b"x", timeout=30
+        )
         await asyncio.sleep(SOON)
         assert not waiting.done()
 

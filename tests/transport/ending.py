@@ -17,6 +17,7 @@ from pathlib import Path
 from raftify.config import Config
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
+from tests.support import runs
 from tests.transport.fakes import FakeNode, Machines, message, snapshot_message
 
 RELEASED = threading.Event()
@@ -51,7 +52,7 @@ async def start_calls(machines: Machines, directory: Path) -> RemoteNode:
     two.knows(one)
     remote = connect(one.address, Config())
     for _ in range(5):
-        remote.propose(b"x", timeout=60).add_done_callback(ignore)
+        runs.propose(remote, b"x", timeout=60).add_done_callback(ignore)
     calling = asyncio.ensure_future(remote.read_index(timeout=60))
     calling.add_done_callback(ignore)
     await asked.wait()

@@ -17,6 +17,7 @@ from raftify.transport.incoming import server
 from raftify.transport.interface import Handshake
 from raftify.transport.outgoing.remote_node import RpcClient
 from raftify.wire.framing import unpack_batch
+from tests.support import runs
 from tests.transport.fakes import CLUSTER, FakeNode, Machines, message
 
 pytestmark = pytest.mark.real
@@ -95,12 +96,12 @@ class TestProposals:
         one = await machines.start(1, config=SMALL)
         remote = connect(one.address, Config())
         # Before and after the node has sent its limit.
-        futures = [remote.propose(d, timeout=20) for d in (b"a", bytes(3 * MIB), b"b")]
+        futures = [runs.propose(remote, d, timeout=20) for d in (b"a", bytes(3 * MIB), b"b")]
         with pytest.raises(ProposalTooLarge, match="8388608 here and 2097152 for"):
             await futures[1]
         assert [await futures[0], await futures[2]] == [b"re:a", b"re:b"]
         with pytest.raises(ProposalTooLarge, match="max_message_bytes"):
-            await remote.propose(bytes(3 * MIB), timeout=20)
+            await runs.propose(remote, bytes(3 * MIB), timeout=20)
         await remote.close()
 
     async def test_a_result_above_the_limit_does_not_affect_others(
@@ -111,7 +112,7 @@ class TestProposals:
         came: asyncio.Queue[asyncio.Future[bytes]] = asyncio.Queue()
         one.node.on_propose = lambda _, answer: came.put_nowait(answer)
         remote = connect(one.address, SMALL)
-        large, other = (remote.propose(data, timeout=20) for data in (b"a", b"b"))
+        large, other = (runs.propose(remote, data, timeout=20) for data in (b"a", b"b"))
         first, second = await came.get(), await came.get()
         first.set_result(bytes(3 * MIB))
         with pytest.raises(OutcomeUnknown, match="was applied, but its result of 3145728 bytes"):
@@ -125,12 +126,12 @@ class TestProposals:
         one = await machines.start(1, config=SMALL)
         remote = connect(one.address, Config())
         with pytest.raises(ProposalTooLarge):
-            await remote.propose(bytes(3 * MIB), timeout=20)
+            await runs.propose(remote, bytes(3 * MIB), timeout=20)
         await one.transport.stop(grace=1)
         await machines.start(1, port=one.port)
         # The client may detect the end of the old stream only with this proposal.
-        await asyncio.gather(remote.propose(b"x", timeout=5), return_exceptions=True)
-        assert len(await remote.propose(bytes(3 * MIB), timeout=20)) == 3 + 3 * MIB
+        await asyncio.gather(runs.propose(remote, b"x", timeout=5), return_exceptions=True)
+        assert len(await runs.propose(remote, bytes(3 * MIB), timeout=20)) == 3 + 3 * MIB
         await remote.close()
 
 

@@ -25,6 +25,7 @@ from raftify.transport import connect
 from raftify.transport.incoming import propose_server, recheck
 from raftify.transport.interface import RemoteNode
 from raftify.wire import raft_service_pb2 as pb
+from tests.support import runs
 from tests.support.certificates import Authority
 from tests.support.ports import free_port
 from tests.transport.fakes import Machines, Running
@@ -72,7 +73,7 @@ async def test_concurrent_proposals_receive_their_own_results(
     one: Running, remote: RemoteNode
 ) -> None:
     held, changed = hold(one)
-    futures = [remote.propose(b"%d" % i, timeout=30) for i in range(1_000)]
+    futures = [runs.propose(remote, b"%d" % i, timeout=30) for i in range(1_000)]
     await wait_for_held(held, changed, 1_000)
     assert [data for data, _ in held] == [b"%d" % i for i in range(1_000)]
     for data, future in reversed(held):
@@ -84,7 +85,7 @@ async def test_a_result_does_not_need_the_rest_of_its_batch(
     one: Running, remote: RemoteNode
 ) -> None:
     held, changed = hold(one)
-    futures = [remote.propose(b"x", timeout=30) for _ in range(3)]
+    futures = [runs.propose(remote, b"x", timeout=30) for _ in range(3)]
     await wait_for_held(held, changed, 3)
     for position in (1, 0, 2):
         held[position][1].set_result(b"%d" % position)
@@ -95,10 +96,10 @@ async def test_a_result_does_not_need_the_rest_of_its_batch(
 @pytest.mark.usefixtures("grown_window")
 async def test_a_proposal_needs_no_task(one: Running, remote: RemoteNode) -> None:
     held, changed = hold(one)
-    await_first = remote.propose(b"first", timeout=30)
+    await_first = runs.propose(remote, b"first", timeout=30)
     await wait_for_held(held, changed, 1)
     before = len(asyncio.all_tasks())
-    futures = [remote.propose(b"x", timeout=30) for _ in range(500)]
+    futures = [runs.propose(remote, b"x", timeout=30) for _ in range(500)]
     assert len(asyncio.all_tasks()) == before
     await wait_for_held(held, changed, 501)
     for _, future in held:
@@ -111,7 +112,7 @@ async def test_large_and_small_proposals(machines: Machines) -> None:
     config = Config(max_message_bytes=16 << 20)
     remote = connect((await machines.start(1, config=config)).address, config)
     sizes = [10, 3 << 20, 20, 15 << 20, 0, 900_000, 900_000]
-    futures = [remote.propose(bytes(size), timeout=30) for size in sizes]
+    futures = [runs.propose(remote, bytes(size), timeout=30) for size in sizes]
     assert [len(r) for r in await asyncio.gather(*futures)] == [s + 3 for s in sizes]
     await remote.close()
 
@@ -128,18 +129,18 @@ async def test_each_proposal_has_its_own_error(one: Running, remote: RemoteNode)
             future.set_exception(NotLeader(leader_id=2, leader_address="10.0.0.2:1"))
 
     one.node.on_propose = on_propose
-    proposals = [remote.propose(data, timeout=5) for data in (b"x", b"raise", b"foreign")]
+    proposals = [runs.propose(remote, data, timeout=5) for data in (b"x", b"raise", b"foreign")]
     outcomes = await asyncio.gather(*proposals, return_exceptions=True)
     assert [type(o) for o in outcomes] == [NotLeader, Overloaded, RaftifyError]
     assert isinstance(outcomes[0], NotLeader)
     assert (outcomes[0].leader_id, outcomes[0].leader_address) == (2, "10.0.0.2:1")
     assert "swordfish" not in str(outcomes[2])
     with pytest.raises(RaftifyError, match="cancelled the proposal"):
-        await remote.propose(b"cancel", timeout=5)
+        await runs.propose(remote, b"cancel", timeout=5)
 
 
 async def test_the_timeout_is_sent(one: Running, remote: RemoteNode) -> None:
-    await remote.propose(b"x", timeout=60)
+    await runs.propose(remote, b"x", timeout=60)
     assert 50 < one.node.timeouts[0] <= 60.01
 
 
@@ -149,7 +150,7 @@ async def test_proposals_that_a_stopping_node_has_not_read_had_no_effect(
     """One batch has all proposals. The node reads only those that fit into its window."""
     window = propose_server.ProposeHandler.FIRST_WINDOW
     held, changed = hold(one)
-    futures = [remote.propose(b"x", timeout=60) for _ in range(window + 10)]
+    futures = [runs.propose(remote, b"x", timeout=60) for _ in range(window + 10)]
     await wait_for_held(held, changed, window)
     held[0][1].set_result(b"done")  # this makes room, but the node is stopping
     servicer = one.transport._listeners[0].servicer
@@ -165,7 +166,7 @@ async def test_proposals_that_a_stopping_node_has_not_read_had_no_effect(
 class TestConnectionLoss:
     async def test_no_node_is_running(self) -> None:
         remote = connect(f"127.0.0.1:{free_port()}", Config())
-        futures = [remote.propose(b"x", timeout=60) for _ in range(10)]
+        futures = [runs.propose(remote, b"x", timeout=60) for _ in range(10)]
         async with asyncio.timeout(5):
             outcomes = await asyncio.gather(*futures, return_exceptions=True)
         assert {type(o) for o in outcomes} == {PeerUnreachable}
@@ -178,7 +179,7 @@ class TestConnectionLoss:
         self, one: Running, remote: RemoteNode
     ) -> None:
         held, changed = hold(one)
-        futures = [remote.propose(b"x", timeout=60) for _ in range(1_000)]
+        futures = [runs.propose(remote, b"x", timeout=60) for _ in range(1_000)]
         await wait_for_held(held, changed, 1_000)
         await one.transport.stop(grace=0)
         async with asyncio.timeout(5):
@@ -191,7 +192,7 @@ class TestConnectionLoss:
     ) -> None:
         """A successful proposal must not return an error (openraft#1357)."""
         held, changed = hold(one)
-        futures = [remote.propose(b"x", timeout=60) for _ in range(100)]
+        futures = [runs.propose(remote, b"x", timeout=60) for _ in range(100)]
         await wait_for_held(held, changed, 100)
         for _, future in held[:50]:
             future.set_result(b"done")
@@ -203,14 +204,14 @@ class TestConnectionLoss:
     async def test_the_node_restarts(
         self, machines: Machines, one: Running, remote: RemoteNode
     ) -> None:
-        assert await remote.propose(b"1", timeout=5) == b"re:1"
+        assert await runs.propose(remote, b"1", timeout=5) == b"re:1"
         await one.transport.stop(grace=0)
         # The proposal was sent or not. In both cases the error must not be NodeStopped of that
         # node.
         with pytest.raises((PeerUnreachable, OutcomeUnknown)):
-            await remote.propose(b"2", timeout=5)
+            await runs.propose(remote, b"2", timeout=5)
         await machines.start(1, port=one.port)
-        assert await remote.propose(b"3", timeout=5) == b"re:3"
+        assert await runs.propose(remote, b"3", timeout=5) == b"re:3"
 
     async def test_unsent_proposals_of_a_stopping_node_had_no_effect(
         self, one: Running, remote: RemoteNode
@@ -220,17 +221,17 @@ class TestConnectionLoss:
         assert servicer is not None
         servicer._closing = True
         with pytest.raises(PeerUnreachable, match=r"failed before this proposal .*stopping"):
-            await remote.propose(b"x", timeout=5)
+            await runs.propose(remote, b"x", timeout=5)
         assert one.node.timeouts == []
 
     async def test_closing_fails_pending_proposals(self, one: Running) -> None:
         held, changed = hold(one)
         remote = connect(one.address, Config())
-        sent = remote.propose(b"x", timeout=60)
+        sent = runs.propose(remote, b"x", timeout=60)
         await wait_for_held(held, changed, 1)
-        unsent = remote.propose(b"y", timeout=60)
+        unsent = runs.propose(remote, b"y", timeout=60)
         await remote.close()
-        late = remote.propose(b"z", timeout=60)
+        late = runs.propose(remote, b"z", timeout=60)
         outcomes = await asyncio.gather(sent, unsent, late, return_exceptions=True)
         assert [type(o) for o in outcomes] == [OutcomeUnknown, PeerUnreachable, PeerUnreachable]
 
@@ -239,9 +240,12 @@ class TestDeadlines:
     @pytest.mark.slow
     async def test_no_response(self, one: Running, remote: RemoteNode) -> None:
         # Connect first, so that the proposal is sent before its short deadline.
-        await remote.propose(b"connect", timeout=60)
+        await runs.propose(remote, b"connect", timeout=60)
         held, changed = hold(one)
-        slow, quick = remote.propose(b"a", timeout=60), remote.propose(b"b", timeout=0.5)
+        slow, quick = (
+            runs.propose(remote, b"a", timeout=60),
+            runs.propose(remote, b"b", timeout=0.5),
+        )
         await wait_for_held(held, changed, 2)
         with pytest.raises(DeadlineExceeded):
             await quick
@@ -253,12 +257,15 @@ class TestDeadlines:
         """Without a connection, the proposal had no effect and can be sent to another node."""
         remote = connect(silent_address, Config())
         with pytest.raises(PeerUnreachable):
-            await remote.propose(b"x", timeout=0.05)
+            await runs.propose(remote, b"x", timeout=0.05)
         await remote.close()
 
     async def test_a_cancelled_future_is_not_sent(self, one: Running, remote: RemoteNode) -> None:
         held, changed = hold(one)
-        cancelled, kept = remote.propose(b"no", timeout=60), remote.propose(b"yes", timeout=60)
+        cancelled, kept = (
+            runs.propose(remote, b"no", timeout=60),
+            runs.propose(remote, b"yes", timeout=60),
+        )
         cancelled.cancel()
         await wait_for_held(held, changed, 1)
         held[0][1].set_result(b"done")
@@ -269,7 +276,7 @@ class TestDeadlines:
         self, one: Running, remote: RemoteNode
     ) -> None:
         held, changed = hold(one)
-        futures = [remote.propose(b"x", timeout=60) for _ in range(2)]
+        futures = [runs.propose(remote, b"x", timeout=60) for _ in range(2)]
         await wait_for_held(held, changed, 2)
         futures[0].cancel()
         for _, future in held:
@@ -287,13 +294,13 @@ class TestLimits:
         config = Config(max_proposal_bytes=1 << 20, max_message_bytes=2 << 20)
         remote = connect(one.address, config)
         with pytest.raises(ProposalTooLarge):
-            await remote.propose(bytes(2 << 20), timeout=5)
-        assert await remote.propose(b"x", timeout=5) == b"re:x"
+            await runs.propose(remote, bytes(2 << 20), timeout=5)
+        assert await runs.propose(remote, b"x", timeout=5) == b"re:x"
         await remote.close()
 
     async def test_the_send_queue_is_full(self) -> None:
         remote = connect(f"127.0.0.1:{free_port()}", Config(max_send_queue_bytes=2000))
-        futures = [remote.propose(bytes(600), timeout=60) for _ in range(3)]
+        futures = [runs.propose(remote, bytes(600), timeout=60) for _ in range(3)]
         outcomes = await asyncio.gather(*futures, return_exceptions=True)
         assert [type(o) for o in outcomes] == [PeerUnreachable, PeerUnreachable, Overloaded]
         await remote.close()
@@ -301,14 +308,14 @@ class TestLimits:
     async def test_the_number_of_empty_proposals_is_limited(self) -> None:
         """Each proposal needs memory for an object and a future, even without data."""
         remote = connect(f"127.0.0.1:{free_port()}", Config(max_send_queue_bytes=10_000))
-        futures = [remote.propose(b"", timeout=60) for _ in range(1000)]
+        futures = [runs.propose(remote, b"", timeout=60) for _ in range(1000)]
         outcomes = await asyncio.gather(*futures, return_exceptions=True)
         kinds = [type(o) for o in outcomes]
         waited = kinds.count(PeerUnreachable)
         assert 0 < waited < 50
         assert kinds == [PeerUnreachable] * waited + [Overloaded] * (1000 - waited)
         # Sent proposals release their capacity.
-        assert isinstance(await _outcome(remote.propose(b"", timeout=60)), PeerUnreachable)
+        assert isinstance(await _outcome(runs.propose(remote, b"", timeout=60)), PeerUnreachable)
         await remote.close()
 
     @pytest.mark.slow
@@ -319,7 +326,7 @@ class TestLimits:
         held, changed = hold(one)
         futures = []
         for index in range(30):
-            futures.append(remote.propose(b"x" * 1_100_000, timeout=60))
+            futures.append(runs.propose(remote, b"x" * 1_100_000, timeout=60))
             await wait_for_held(held, changed, min(index + 1, 10))
         assert len(held) == 10
         for count in range(30):
@@ -337,7 +344,7 @@ class TestLimits:
         one.node.on_propose = on_propose
         remote = connect(one.address, config)
         with pytest.raises(OutcomeUnknown, match="was applied"):
-            await remote.propose(b"x", timeout=5)
+            await runs.propose(remote, b"x", timeout=5)
         await remote.close()
 
 
@@ -366,7 +373,7 @@ async def test_a_client_that_half_closes_receives_all_results(one: Running) -> N
 async def test_proposals_continue_if_the_client_disconnects(one: Running) -> None:
     held, changed = hold(one)
     remote = connect(one.address, Config())
-    future = remote.propose(b"x", timeout=60)
+    future = runs.propose(remote, b"x", timeout=60)
     await wait_for_held(held, changed, 1)
     await remote.close()
     with pytest.raises(OutcomeUnknown):
@@ -385,7 +392,7 @@ async def test_a_revocation_does_not_reject_a_proposal_that_has_begun(
     one = await machines.start(1, config=Config(tls=authority.node("node")))
     remote = connect(one.address, Config(tls=authority.tls("client", "client")))
     held, changed = hold(one)
-    future = remote.propose(b"x", timeout=30)
+    future = runs.propose(remote, b"x", timeout=30)
     await wait_for_held(held, changed, 1)
     monkeypatch.setattr(one.node, "identify", Mock(side_effect=CertificateRejected("revoked")))
     with pytest.raises(OutcomeUnknown, match="revoked"):

@@ -18,6 +18,7 @@ from raftify.config import Config
 from raftify.errors import NodeStopped, OutcomeUnknown, PeerUnreachable
 from raftify.peers import Peer
 from raftify.transport.grpc_transport import GrpcTransport
+from tests.support import runs
 from tests.support.ports import free_port
 from tests.transport.fakes import (
     LOGGER,
@@ -67,7 +68,7 @@ async def test_stopping_during_all_kinds_of_calls(
     two.knows(one)
     one.transport.update_peers({2: Peer(2, two.address), 3: Peer(3, f"127.0.0.1:{free_port()}")})
     remote = two.transport.connect(one.address)
-    proposals = [remote.propose(b"x", timeout=60) for _ in range(10)]
+    proposals = [runs.propose(remote, b"x", timeout=60) for _ in range(10)]
     reading = asyncio.ensure_future(remote.read_index(timeout=60))
     await asked.wait()
     one.transport.send([message(2, 1, 1), message(3, 1, 1), snapshot_message(2, 1, b"data")])

@@ -19,6 +19,7 @@ from raftify.transport.incoming.server import RaftServicer
 from raftify.transport.protocol.handshake import ACCEPTED_KEY
 from raftify.transport.protocol.rpcs import RPCS
 from raftify.wire import raft_service_pb2 as pb
+from tests.support import runs
 
 SERVICE = pb.DESCRIPTOR.services_by_name["RaftService"]
 
@@ -99,5 +100,5 @@ async def test_invalid_results_of_proposals() -> None:
     async with server_with_invalid_responses() as address:
         remote = connect(address, Config())
         with pytest.raises(OutcomeUnknown, match="cannot be read"):
-            await remote.propose(b"x", timeout=60)
+            await runs.propose(remote, b"x", timeout=60)
         await remote.close()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from random import Random
@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 from raftify import OutcomeUnknown, RaftifyError, RaftServiceClient
 from raftify.testing.simulation import SimulatedCluster
+from raftify.transport.run import Run
 
 #: Seconds until an attempt arrives whose connection has broken.
 _ATTEMPT_DELAYS = (0, 0, 0, 0.01, 0.3, 3)
@@ -37,25 +38,26 @@ class BrokenConnections:
 
     def _connect(self, connect: Callable[..., Any], *args: Any, **target: Any) -> Any:
         remote = connect(*args, **target)
-        remote.propose = partial(self._propose, remote.propose)
+        remote.submit = partial(self._submit, remote.submit)
         return remote
 
-    def _propose(self, propose: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    def _submit(self, submit: Callable[[Run], None], run: Run) -> None:
         random = self._random
         if random.random() >= self._probability:
-            return propose(*args, **options)
-        sending = _send_later(random.choice(_ATTEMPT_DELAYS), partial(propose, *args, **options))
-        self._late_attempts.append(asyncio.create_task(sending))
-        loop = asyncio.get_running_loop()
-        attempt = loop.create_future()
-        loop.call_later(random.choice(_ERROR_DELAYS), _break, attempt)
-        return attempt
+            submit(run)
+        elif run.drop_cancelled():
+            lost = Run(run.data[:], run.deadline, run.tag, lambda _outcomes: None)
+            sending = _send_later(random.choice(_ATTEMPT_DELAYS), submit, lost)
+            self._late_attempts.append(asyncio.create_task(sending))
+            run.get_loop().call_later(random.choice(_ERROR_DELAYS), _break, run)
 
 
-async def _send_later(delay: float, send: Callable[[], Awaitable[bytes]]) -> None:
+async def _send_later(delay: float, submit: Callable[[Run], None], run: Run) -> None:
     await asyncio.sleep(delay)
+    run.deadline += delay
     with suppress(RaftifyError):
-        await send()
+        submit(run)
+        await run
 
 
 def _break(attempt: asyncio.Future[bytes]) -> None:

@@ -14,6 +14,7 @@ from raftify.errors import NoLeader, OutcomeUnknown
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.trace import Delivered, Disturbed, Dropped, Sent
+from tests.support import runs
 from tests.support.inspection import inside
 from tests.support.machines import Tally
 
@@ -189,7 +190,7 @@ def test_only_a_long_cut_breaks_a_connection(seconds: float, is_broken: bool) ->
             remote = client._endpoints.leader  # unlike the client, it repeats no proposal
             assert remote is not None
             cluster.network.cut("client", node.name)
-            call = remote.propose(b"late", timeout=10)
+            call = runs.propose(remote, b"late", timeout=10)
             await asyncio.sleep(seconds)
             cluster.network.heal()
             (result,) = await asyncio.gather(call, return_exceptions=True)

@@ -14,6 +14,7 @@ from raftify.config import Config
 from raftify.errors import NotLeader, OutcomeUnknown
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
+from tests.support import runs
 from tests.support.fake_cluster import served_cluster
 from tests.transport.fakes import Machines, Running, message
 
@@ -72,13 +73,13 @@ Use = Callable[[Running, RemoteNode], Awaitable[object]]
 
 
 async def propose(one: Running, remote: RemoteNode) -> object:
-    return await remote.propose(b"x", timeout=5)
+    return await runs.propose(remote, b"x", timeout=5)
 
 
 async def abandon_proposals(one: Running, remote: RemoteNode) -> object:
     reached = asyncio.Event()
     one.node.on_propose = lambda data, future: reached.set()
-    future = remote.propose(b"x", timeout=60)
+    future = runs.propose(remote, b"x", timeout=60)
     # It fails when the connection is closed.
     future.add_done_callback(lambda f: f.exception())
     await reached.wait()

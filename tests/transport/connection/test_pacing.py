@@ -15,6 +15,7 @@ from raftify.transport.connection.pacing import Pacer, Receipts
 from raftify.transport.incoming.propose_server import ProposeHandler
 from raftify.transport.outgoing.call_streams import ProposalStream
 from raftify.wire import raft_service_pb2 as pb
+from tests.support import runs
 from tests.transport.fakes import PATIENCE, Machines, Running, message
 
 #: The number of items that a test sends through gRPC.
@@ -171,7 +172,7 @@ async def test_a_slow_node_gets_large_batches_of_proposals(
     monkeypatch.setattr(ProposeHandler, "_start", slow_start)
     remote = connect(one.address, Config())
     try:
-        results = [remote.propose(b"a", timeout=PATIENCE) async for _ in numbers()]
+        results = [runs.propose(remote, b"a", timeout=PATIENCE) async for _ in numbers()]
         assert await asyncio.gather(*results) == [b"re:a"] * ITEMS
     finally:
         await remote.close()
@@ -202,7 +203,7 @@ async def test_a_slow_caller_gets_large_batches_of_results(
     one.node.on_propose = lambda _, future: pending.put_nowait(future)
     remote = connect(one.address, Config())
     try:
-        results = [remote.propose(b"a", timeout=PATIENCE) for _ in range(ITEMS)]
+        results = [runs.propose(remote, b"a", timeout=PATIENCE) for _ in range(ITEMS)]
         async for _ in numbers():
             (await pending.get()).set_result(b"done")
         assert await asyncio.gather(*results) == [b"done"] * ITEMS

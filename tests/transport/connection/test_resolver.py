@@ -14,6 +14,7 @@ from raftify.errors import CertificateRejected, PeerUnreachable
 from raftify.peers import Address
 from raftify.transport import connect
 from raftify.transport.connection.channel import Dialer
+from tests.support import runs
 from tests.support.certificates import HOST, Authority
 from tests.transport.fakes import PATIENCE, Machines, Running
 
@@ -52,7 +53,7 @@ async def dialer(one: Running) -> AsyncIterator[Dialer]:
 async def propose(address: str, config: Config) -> bytes:
     remote = connect(address, config)
     try:
-        return await remote.propose(b"a", timeout=PATIENCE)
+        return await runs.propose(remote, b"a", timeout=PATIENCE)
     finally:
         await remote.close()
 
