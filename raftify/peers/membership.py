@@ -34,7 +34,7 @@ from raftify.peers.members import InitialRole, Peer, fingerprint, node_label
 
 #: The feature levels that this release supports, each with the first release that has it. See
 #: `Membership.feature_level`, and decision "Old data, no old members" for how to add a level.
-FEATURE_LEVEL_RELEASES: Final = {2: "0.4.0"}
+FEATURE_LEVEL_RELEASES: Final = {3: "0.5.0"}
 MAX_FEATURE_LEVEL: Final = max(FEATURE_LEVEL_RELEASES)
 MIN_FEATURE_LEVEL: Final = min(FEATURE_LEVEL_RELEASES)
 #: Maximum number of reserved ids whose nodes have not joined yet. It is a constant and not a

@@ -56,22 +56,30 @@ async def test_nodes_stop_at_an_entry_of_a_newer_release(cluster: SimulatedClust
 
 
 @pytest.mark.parametrize(
-    ("lowest", "highest", "accepted"), [(2, 2, True), (2, 9, True), (1, 1, False), (3, 9, False)]
+    ("lowest", "highest", "advice"),
+    [
+        (3, 3, ""),
+        (3, 9, ""),
+        (1, 1, "raftify 0.5.0 or newer on the caller"),
+        (2, 2, "raftify 0.5.0 or newer on the caller"),
+        (4, 9, "a newer release of raftify on this node"),
+    ],
 )
 def test_releases_with_a_common_level_can_communicate(
-    lowest: int, highest: int, accepted: bool
+    lowest: int, highest: int, advice: str
 ) -> None:
     handshake = replace(OWN, feature_level=lowest, max_feature_level=highest)
     given = peer_metadata(handshake)
-    if accepted:
+    if not advice:
         try:
             assert read_handshake(given) == handshake
             check_caller(given, replace(OWN, from_id=2))
         except PeerRejected as error:
             pytest.fail(f"the releases have a common level, but {error}")
         return
+    message = f"levels {lowest} to {highest}, this node 3 to 3: install {advice}"
     for check in (read_handshake, lambda fields: check_caller(fields, OWN)):
-        with pytest.raises(PeerRejected, match=f"levels {lowest} to {highest}, .* 2 to 2: install"):
+        with pytest.raises(PeerRejected, match=message):
             check(given)
 
 
