@@ -1,8 +1,9 @@
 """The fault run for exactly-once and ordered proposals. `make sim KIND=calls` executes it.
 
 Clients and the programs of the nodes make overlapping calls: `propose`, `propose_many`, calls with
-`term=`, invalid calls, and calls that time out or are cancelled. Each fault hits the leader while
-it has entries in flight. The seed chooses the `Variant`. These invariants must hold (`checks.py`):
+`term=`, invalid calls, and calls that time out or are cancelled. Many of them begin together, and
+so share a run (`raftify/transport/run.py`). Each fault hits the leader while it has entries in
+flight. The seed chooses the `Variant`. These invariants must hold (`checks.py`):
 
 - The log has no call twice, and has the calls of each caller in the order of their start.
 - An acknowledged call has the result that `apply` has returned.
@@ -26,8 +27,11 @@ from typing import Any
 from unittest.mock import patch
 
 from raftify import Config, RaftifyError
+from raftify.client import ordered_calls
+from raftify.core.config import RaftConfig
 from raftify.node.apply.durations import Durations
 from raftify.node.loop import recent_calls
+from raftify.node.loop.proposals import RequestQueue
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection import RunReport
 from raftify.testing.invariants import AllInvariants
@@ -37,12 +41,14 @@ from raftify.testing.simulation.trace import Trace
 from tests.robustness.simulation.calls.callers import MAX_PROPOSAL_BYTES, STEADY_CLIENT, Callers
 from tests.robustness.simulation.calls.checks import AppliedLog, check_effects, check_errors
 from tests.robustness.simulation.calls.ledgers import Ledger, SqliteLedger
+from tests.robustness.simulation.calls.milestones import counting_runs
 from tests.support.inspection import inside
 from tests.support.simulation import reset_connections, stop_all
 
 Cluster = SimulatedCluster[Any]
 Node = SimulatedNode[Any]
 
+#: The random faults. `_depose_inside_a_run` comes in their middle.
 _FAULTS_IN_A_RUN = 6
 
 
@@ -56,6 +62,12 @@ class Variant:
     failing_entries: bool
     #: The leader transfers its role before each undo of a failed entry.
     long_undos: bool
+    #: A message has only a few entries. So a commit, or the log of the next leader, ends in a run.
+    small_messages: bool
+    #: A run has only a few proposals, so most calls of `propose_many` need several.
+    short_runs: bool
+    #: The leader's queue refuses the longer runs.
+    short_queue: bool
 
     @classmethod
     def of(cls, seed: int | str) -> Variant:
@@ -68,10 +80,18 @@ class Variant:
             tiny_limits=random.random() < 0.35,
             failing_entries=failing_entries,
             long_undos=failing_entries and random.random() < 0.5,
+            small_messages=random.random() < 0.5,
+            short_runs=random.random() < 0.5,
+            short_queue=random.random() < 0.25,
         )
 
     def config(self) -> Config:
         config = Config(max_proposal_bytes=MAX_PROPOSAL_BYTES)
+        if self.small_messages:
+            small = RaftConfig(max_size_per_msg=200, max_inflight_msgs=1)
+            config = replace(config, raft_config=small)
+        if self.short_queue:
+            config = replace(config, max_pending_requests=6)
         if self.frequent_snapshots:
             return replace(config, snapshot_entries=100, snapshot_keep_entries=20)
         return config
@@ -85,6 +105,8 @@ class Variant:
                 stack.enter_context(limits)
             if self.long_undos:
                 stack.enter_context(patch.object(Durations, "expected_undo", 0.5))
+            if self.short_runs:
+                stack.enter_context(patch.object(ordered_calls, "MAX_BYTES", 500))
             yield
 
 
@@ -157,7 +179,10 @@ class CallsRun:
         calling = asyncio.create_task(callers.run())
         operator = asyncio.create_task(self._reject_failed_entries(cluster))
         began = cluster.now
-        for _ in range(_FAULTS_IN_A_RUN):
+        for _ in range(_FAULTS_IN_A_RUN // 2):
+            await self._inject_fault(cluster)
+        await self._depose_inside_a_run(cluster, callers)
+        for _ in range(_FAULTS_IN_A_RUN // 2):
             await self._inject_fault(cluster)
         ended = cluster.now
         callers.is_over = True
@@ -169,18 +194,25 @@ class CallsRun:
         successes = [each.ended for each in callers.records if isinstance(each.outcome, int)]
         self.report.record_gaps(began, ended, sorted(successes))
         self.report.operations = Counter(_name_of(each.outcome) for each in callers.records)
+        self.report.milestones.update(callers.milestones)
         await stop_all(cluster)
 
     async def _inject_fault(self, cluster: Cluster) -> None:
         random = cluster.random
         await asyncio.sleep(random.random())
         leader = await cluster.leader()
-        state = inside(leader).state
+        state, raw = inside(leader).state, inside(leader).raw
         # Some members can be behind in `apply` when they become the leader.
         for node in cluster.nodes.values():
             node.apply_latency = random.choice([0.0001, 0.0001, 0.02])
+        # The followers lack some of these entries, so the next leader can have a part of a run.
+        uncommitted = 4 if self.variant.small_messages else 0
+
+        def is_busy() -> bool:
+            return state.applied < state.committed <= raw.last_index - uncommitted
+
         with suppress(TimeoutError):
-            await cluster.until(lambda: state.committed > state.applied, timeout=0.5)
+            await cluster.until(is_busy, timeout=0.5)
         fault = random.choice(FAULTS)
         self.report.faults[fault.__name__.replace("_", " ")] += 1
         await fault(cluster, leader)
@@ -191,6 +223,25 @@ class CallsRun:
                 raise CheckFailed(f"{node} has ended with {node.failure!r}") from node.failure
             if not node.running:
                 node.start()
+
+    async def _depose_inside_a_run(self, cluster: Cluster, callers: Callers) -> None:
+        """Cut the leader off while it replicates two runs, until it has a successor."""
+        leader = await cluster.leader()
+        others = [node for node in cluster.nodes.values() if node is not leader]
+        runs = asyncio.create_task(callers.propose_two_runs(leader))
+        await asyncio.sleep(cluster.random.random() / 100)
+        self.report.faults["isolation inside a run"] += 1
+        cluster.network.isolate(leader.name)
+        requests = inside(leader).part(RequestQueue)
+
+        def is_over() -> bool:
+            # After an earlier end, the old leader would learn the outcomes from its own log.
+            return not requests.proposals and any(node.leads for node in others)
+
+        with suppress(TimeoutError):  # another member can still be catching up
+            await cluster.until(is_over, timeout=5)
+        cluster.heal()
+        await runs
 
     async def _reject_failed_entries(self, cluster: Cluster) -> None:
         """Act as the operator. The entry fails on each member, so no acknowledged write is lost."""
@@ -211,7 +262,11 @@ class CallsRun:
             check_effects(callers.records, terms, node.machine.rows())
         # An undo also makes the remembered results void.
         is_forgetful = self.variant.tiny_limits or self.variant.failing_entries
-        check_errors(callers.records, losses=None if is_forgetful else losses.times)
+        check_errors(
+            callers.records,
+            losses=None if is_forgetful else losses.times,
+            has_short_queue=self.variant.short_queue,
+        )
 
 
 def _name_of(outcome: object) -> str:
@@ -224,7 +279,7 @@ def run_seed(seed: int | str, *, trace: Trace | None = None) -> RunReport:
     """Execute the run of `seed` and return its report."""
     run = CallsRun(seed)
     began = time.process_time()
-    with run.variant.patches():
+    with run.variant.patches(), counting_runs(run.report.milestones):
         result = simulate(
             run.execute,
             machine=SqliteLedger if run.variant.sqlite else Ledger,

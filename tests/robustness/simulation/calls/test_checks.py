@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.errors import NoLeader, OutcomeUnknown, RaftifyError, ResultLost
+from raftify.errors import NoLeader, OutcomeUnknown, Overloaded, RaftifyError, ResultLost
 from raftify.testing.errors import CheckFailed
 from tests.robustness.simulation.calls.callers import TIMEOUT, Record
 from tests.robustness.simulation.calls.checks import AppliedLog, check_effects, check_errors
@@ -29,6 +29,8 @@ def record(number: int, outcome: int | RaftifyError, **fields: int) -> Record:
         ([record(1, 1, term=2)], [1], "for another term"),
         ([record(1, OutcomeUnknown("lost"), batch=1), record(2, 1, batch=1)], [2], "hole"),
         ([record(1, OutcomeUnknown("lost"))], [1], "without a documented reason"),
+        ([record(1, OutcomeUnknown("lost"), term=2)], [], "without a documented reason"),
+        ([record(1, Overloaded("full"), is_impatient=True)], [], "without a documented reason"),
     ],
 )
 def test_a_wrong_history_is_refused(records: list[Record], logged: list[int], problem: str) -> None:
