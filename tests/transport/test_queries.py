@@ -105,5 +105,5 @@ async def test_the_end_of_the_stream_cancels_its_queries(
 async def test_the_stream_passes_on_only_reads(one: Running, remote: GrpcRemoteNode) -> None:
     """Read-only clients can open it."""
     await remote.query(b"a", timeout=PATIENCE, local=True)
-    await remote._queries.propose(b"b", PATIENCE)
+    await remote._queries.ask(b"b", PATIENCE)
     assert one.node.calls == [("query", b"a", False, True), ("query", b"b", False)]
