@@ -49,10 +49,10 @@ def test_a_short_run_sends_each_kind_of_read_on_the_query_stream(
     kinds: set[str] = set()
     begin = QueryHandler._begin
 
-    def record(handler: QueryHandler, item: ProposeItem, data: bytes, timeout: float) -> object:
+    def record(handler: QueryHandler, item: ProposeItem, *rest: object) -> object:
         is_local = item.stale or item.local
         kinds.add("read index" if item.is_read_index else "local" if is_local else "query")
-        return begin(handler, item, data, timeout)
+        return begin(handler, item, *rest)
 
     monkeypatch.setattr(QueryHandler, "_begin", record)
     run_seed("short 0", size=3, seconds=8)

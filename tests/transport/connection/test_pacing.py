@@ -163,8 +163,8 @@ async def test_a_slow_node_gets_large_batches_of_proposals(
 
     start = ProposeHandler._start
 
-    async def slow_start(session: ProposeHandler, items: list[pb.ProposeItem]) -> None:
-        await start(session, items)
+    async def slow_start(session: ProposeHandler, *batch: object) -> None:
+        await start(session, *batch)
         nonlocal reads
         reads += 1
         await asyncio.sleep(READ_SECONDS)
