@@ -11,9 +11,6 @@ from examples.support.http_status import http_status
 from raftify import errors
 from raftify.errors import OutcomeUnknown, RaftifyError, Rejected
 
-pytestmark = pytest.mark.slow
-
-
 ALL_ERRORS = [
     kind
     for _, kind in inspect.getmembers(errors, inspect.isclass)

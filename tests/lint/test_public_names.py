@@ -23,9 +23,6 @@ from tests.lint.public_names import (
     private_imports,
 )
 
-pytestmark = pytest.mark.slow
-
-
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -68,6 +65,7 @@ def test_the_docstrings_say_which_names_are_provisional() -> None:
     assert {module: names for module, names in marked.items() if names} == PROVISIONAL
 
 
+@pytest.mark.slow
 def test_pages_and_examples_import_only_public_names() -> None:
     files = [*ROOT.glob("*.md")]
     for folder in ("deploy", "docs", "examples"):

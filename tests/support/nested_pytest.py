@@ -10,7 +10,15 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 #: Plugins that would interfere with the outer pytest run.
-_DISABLED_PLUGINS = ("cacheprovider", "faulthandler", "asyncio", "timeout", "cov", "hypothesispytest", "terminal")
+_DISABLED_PLUGINS = (
+    "cacheprovider",
+    "faulthandler",
+    "asyncio",
+    "timeout",
+    "cov",
+    "hypothesispytest",
+    "terminal",
+)
 
 
 class Results:

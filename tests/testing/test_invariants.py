@@ -17,8 +17,6 @@ from tests.support.core.views import FakeNode, at
 from tests.testing.invariant_scenarios import VALID, VIOLATIONS, Scenario
 from tests.testing.invariant_scenarios.base import receive_votes
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(
     ("before", "after", "expected"),

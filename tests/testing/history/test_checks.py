@@ -21,9 +21,6 @@ from raftify.testing.history.session_checks import (
 )
 from tests.testing.history.histories import KV, failed, ok, random_history, unknown
 
-pytestmark = pytest.mark.slow
-
-
 Check = Callable[[list[Operation]], list[Anomaly]]
 OLD = ok("a", KV.put("x", 1), None, 0, 1)
 NEW = ok("b", KV.put("x", 2), None, 2, 3)

@@ -19,9 +19,6 @@ from tests.testing.history.histories import (
     unknown,
 )
 
-pytestmark = pytest.mark.slow
-
-
 STALE = [
     ok("alice", KV.put("x", "<old>"), None, 0, 1),
     unknown("carol", KV.put("x", "lost"), 0.5),
@@ -98,6 +95,7 @@ def test_values_are_escaped() -> None:
     assert "<old>" not in page
 
 
+@pytest.mark.slow
 def test_diagram_of_a_long_history_shows_only_the_end() -> None:
     history = [*random_history(Random(1), KV, size=900, clients=5, parts=1, unknown_rate=0.0)]
     history.append(ok("late", KV.get("key 0"), "never", 2000, 2001))

@@ -23,9 +23,6 @@ from raftify.testing.history.session_checks import (
     read_your_writes,
 )
 
-pytestmark = pytest.mark.slow
-
-
 KV = KeyValue()
 GOOD = Operation("a", KeyValue.put("x", 1), None, 0.0, 1.0)
 

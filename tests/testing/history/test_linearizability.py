@@ -34,9 +34,6 @@ from tests.testing.history.histories import (
     unknown,
 )
 
-pytestmark = pytest.mark.slow
-
-
 LINEARIZABLE: dict[str, list[Operation]] = {
     "empty history": [],
     "sequential operations": [
@@ -152,6 +149,7 @@ def test_violation_is_found_beside_a_valid_partition(name: str) -> None:
     assert verdict.failed_partition.name in {"x", "q"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [KV, QUEUE], ids=["key-value", "queue"])
 @pytest.mark.parametrize("unknowns", [0.0, 0.1])
 @given(seed=st.integers(0, 1 << 32))
@@ -172,6 +170,7 @@ def test_history_of_a_correct_object_is_accepted(
         assert {id(each) for each in answered} <= {id(each) for each in order}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [KV, QUEUE], ids=["key-value", "queue"])
 @given(seed=st.integers(0, 1 << 32))
 @settings(max_examples=150)
@@ -211,6 +210,7 @@ def test_violation_is_found_beside_an_inconclusive_partition() -> None:
     assert verdict.failed_partition.name == "y"
 
 
+@pytest.mark.slow
 def test_ten_thousand_operations_need_few_steps_each() -> None:
     """Each of the ten partitions has about 1,000 operations, which exceeds the recursion limit."""
     history = random_history(Random(7), KV, size=10_500, clients=10, parts=10, unknown_rate=0.0)
@@ -220,6 +220,7 @@ def test_ten_thousand_operations_need_few_steps_each() -> None:
     assert verdict.steps < 5 * len(history)
 
 
+@pytest.mark.slow
 def test_many_writes_of_unknown_outcome_need_few_steps() -> None:
     """A long run with many leader crashes has such a history. Half of these writes take effect."""
     random, operations, value = Random(3), [], None
@@ -240,6 +241,7 @@ def test_many_writes_of_unknown_outcome_need_few_steps() -> None:
     assert check(operations, KV).result is CheckResult.NOT_LINEARIZABLE
 
 
+@pytest.mark.slow
 def test_items_that_were_not_dequeued_are_interchangeable() -> None:
     """In fault-injection runs, most items stay in their queue, and some outcomes are unknown."""
     operations = [ok(str(number), QUEUE.enqueue("q", number), None, 0, 10) for number in range(12)]

@@ -13,9 +13,6 @@ from raftify.testing.history import History, KeyValue, Operation, Outcome, Recor
 from tests.support.forked_python import PYTHON
 from tests.testing.history.histories import KV, failed, ok, unknown
 
-pytestmark = pytest.mark.slow
-
-
 ALL_OUTCOMES = History(
     [
         ok("a", KV.put("x", b"\x00\xff"), None, 0, 1),
@@ -109,6 +106,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_journals_of_killed_processes_can_be_merged(tmp_path: Path) -> None:
     """The processes share a clock, so operations of different processes are ordered."""

@@ -24,8 +24,6 @@ from tests.testing.history.histories import (
     unknown,
 )
 
-pytestmark = pytest.mark.slow
-
 
 def linearization_of(
     operations: Sequence[Operation], write_order: Sequence[Operation], model: Model[Any]
@@ -66,6 +64,7 @@ def random_write_order(random: Random, operations: Sequence[Operation]) -> list[
 READS = [("get", "key 0"), ("empty", "queue 0")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [KV, QUEUE], ids=["key-value", "queue"])
 @given(seed=st.integers(0, 1 << 32))
 @settings(max_examples=150)
@@ -81,6 +80,7 @@ def test_write_order_does_not_change_the_result(model: Model[Any], seed: int) ->
     assert check(operations, model, write_order=write_order).result is expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", [KV, QUEUE], ids=["key-value", "queue"])
 @given(seed=st.integers(0, 1 << 32))
 @settings(max_examples=150)

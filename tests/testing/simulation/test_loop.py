@@ -16,8 +16,6 @@ import pytest
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
 
-pytestmark = pytest.mark.slow
-
 
 def run(make: Callable[[SimulatedLoop], Coroutine[Any, Any, None]]) -> SimulatedLoop:
     loop = SimulatedLoop()
@@ -53,6 +51,7 @@ def test_a_deadlock_is_detected() -> None:
         run(main)
 
 
+@pytest.mark.slow
 def test_an_endless_loop_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"{SimulatedLoop.__module__}.MAX_CALLBACKS_PER_INSTANT", 1000)
 
@@ -102,6 +101,7 @@ def test_a_killed_process_runs_no_finally_and_no_except() -> None:
     assert at_the_end == ["step"] * 3
 
 
+@pytest.mark.slow
 def test_nested_finally_blocks_that_await_end_silently(monkeypatch: pytest.MonkeyPatch) -> None:
     """Python reported "coroutine ignored GeneratorExit", which fails a strict test."""
     errors: list[object] = []
@@ -228,6 +228,7 @@ def test_each_process_has_its_own_clock() -> None:
     assert log == [(1.0, 1.0), (1.75, 2.0), (2.25, 3.0), (2.5, 13.5), (4.5, 14.5)]
 
 
+@pytest.mark.slow
 def test_a_task_that_is_collected_after_the_run_is_no_error() -> None:
     async def leave_a_task(loop: SimulatedLoop) -> None:
         loop.create_task(asyncio.Event().wait())

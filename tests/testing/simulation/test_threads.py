@@ -12,8 +12,6 @@ from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.testing.simulation.instrumentation import Latency, SimulatedWorker
 from tests.support.machines import Tally
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("reads", [1, 3])
 def test_a_call_takes_effect_before_the_selected_read(reads: int) -> None:
@@ -55,6 +53,7 @@ def test_a_call_takes_effect_after_a_timeout_without_reads() -> None:
     simulate(scenario, machine=Tally)
 
 
+@pytest.mark.slow
 def test_writes_take_effect_during_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     during_steps = 0
     before_read = SimulatedWorker.before_read
