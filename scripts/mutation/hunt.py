@@ -74,7 +74,8 @@ def run_tests(tests: Sequence[str], markers: str) -> None:
     plugin = _FirstFailure()
     with tempfile.TemporaryDirectory() as folder, redirect_stdout(sys.stderr):
         options = ["-qx", "-m", markers, "--tb=no", "-pno:cacheprovider", f"--basetemp={folder}"]
-        status = pytest.main([*options, *tests], [plugin])
+        # A failed test can leave a file open, and pytest would raise the warning at its end.
+        status = pytest.main([*options, "-pno:unraisableexception", *tests], [plugin])
     has_run = status in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED)
     if not has_run and plugin.failure is None:
         sys.exit(f"pytest cannot run {' '.join(tests)}")
