@@ -83,7 +83,6 @@ def test_releases_with_a_common_level_can_communicate(
             check(given)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [MIN_FEATURE_LEVEL - 1, MAX_FEATURE_LEVEL + 1])
 @simulated()
 async def test_a_member_of_another_level_is_refused(
