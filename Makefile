@@ -44,7 +44,7 @@ demo: $(VENV)/.package ## run three nodes, kill the leader under load, and check
 setup: $(VENV)/.test ## install the packages for the examples and the fast tests
 
 # These tests wait less, and each worker needs time to collect them.
-test: WORKERS = 2
+test: WORKERS = 3
 test: $(VENV)/.test ## run the fast tests
 	$(PYTEST) $(ARGS)
 

@@ -140,6 +140,7 @@ def test_no_file_is_replaced(backup: tuple[Path, list[Any]], name: str) -> None:
     ("kind", "code"),
     [("Broken", 1), ("TooNew", 1), ("Other", 1), ("tests.support.machines:Tally", 2)],
 )
+@pytest.mark.slow
 def test_a_wrong_class_leaves_no_file(backup: tuple[Path, list[Any]], kind: str, code: int) -> None:
     assert export(kind, backup[0]) == code
     assert not [*Path().iterdir()]
