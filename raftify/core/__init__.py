@@ -26,6 +26,7 @@ needs, with the errors of `RawNode.step` and of a `Storage`. The files, in the o
     raft_log.py            the log: the stored and the unstable entries
     unstable.py            the entries that the storage does not contain yet
     storage.py             the interface through which the core reads the storage
+    runs.py                several proposals in one object, each with its own index
     entry_size.py          the size of entries, for the limits in bytes
 
     quorum.py              majorities and joint majorities

@@ -35,21 +35,24 @@ def entry_wire_size(entry: Entry) -> int:
         size += 1 + _varint_size(len(entry.data)) + len(entry.data)
     if entry.context:
         size += 1 + _varint_size(len(entry.context)) + len(entry.context)
-    return size
+    return size + sum([1 + _varint_size(len(data)) + len(data) for data in entry.more])
+
+
+def data_size(entries: Sequence[Entry]) -> int:
+    """Return the bytes of the data in `entries`, including that of runs."""
+    return sum([len(entry.data) + sum(map(len, entry.more)) for entry in entries])
 
 
 def approximate_size(entries: Sequence[Entry]) -> int:
     """Return raft-rs's estimate in bytes: data and context, and 12 bytes per entry."""
-    # Optimized: this runs six times for every entry in a cluster of three nodes.
-    payloads = [
-        len(entry.data) + len(entry.context) if entry.context else len(entry.data)
-        for entry in entries
+    others = [
+        len(entry.context) + APPROXIMATE_OVERHEAD_BYTES * (1 + len(entry.more)) for entry in entries
     ]
-    return sum(payloads) + APPROXIMATE_OVERHEAD_BYTES * len(entries)
+    return data_size(entries) + sum(others)
 
 
 def fits(approximate_bytes: int, count: int, max_size_bytes: int | None) -> bool:
-    """Return True if `count` entries certainly fit into `max_size_bytes`.
+    """Return True if `count` entries or runs certainly fit into `max_size_bytes`.
 
     `approximate_bytes` is the `approximate_size` of these entries, or of a larger list.
     """
@@ -60,7 +63,7 @@ def fits(approximate_bytes: int, count: int, max_size_bytes: int | None) -> bool
 
 
 def limit_size(entries: list[Entry], max_size_bytes: int | None) -> list[Entry]:
-    """Return the longest prefix that fits into `max_size_bytes`, but at least one entry."""
+    """Return the longest prefix that fits into `max_size_bytes`, but at least one item."""
     if max_size_bytes is None or max_size_bytes >= NO_LIMIT or len(entries) <= 1:
         return entries
     if fits(approximate_size(entries), len(entries), max_size_bytes):

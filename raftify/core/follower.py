@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from raftify.core.raft_core import RaftCore
 from raftify.core.raft_log import RaftLog
+from raftify.core.runs import cut, singles
 from raftify.core.snapshot import (
     handle_snapshot,
     send_request_snapshot,
@@ -100,9 +101,7 @@ def _compare_committed(log: RaftLog, message: Message) -> int:
     """
     log.check_committed(message.index, message.log_term)
     last = message.index
-    for entry in message.entries:
-        if entry.index > log.committed:
-            break
+    for entry in singles(cut(message.entries, high=log.committed + 1)):
         log.check_committed(entry.index, entry.term)
         last = entry.index
     return last

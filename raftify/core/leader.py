@@ -54,7 +54,8 @@ def handle_propose(core: RaftCore, message: Message) -> None:
         ProposalDropped: see `propose_entries`.
     """
     entries = [
-        Entry(entry.entry_type, data=entry.data, context=entry.context) for entry in message.entries
+        Entry(entry.entry_type, data=entry.data, context=entry.context, more=entry.more)
+        for entry in message.entries
     ]
     propose_entries(core, entries)
 
@@ -100,7 +101,8 @@ def _filter_conf_changes(core: RaftCore, entries: list[Entry], first_index: int)
         except ConfChangeRejected:
             entries[offset] = Entry()
         else:
-            core.pending_conf_index = first_index + offset
+            further = sum(len(entry.more) for entry in entries[:offset])
+            core.pending_conf_index = first_index + offset + further
 
 
 def _decode_change(entry: Entry) -> ConfChangeV2:

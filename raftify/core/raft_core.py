@@ -13,8 +13,10 @@ from typing import Final
 
 from raftify.core.confchange import restore as restore_configuration
 from raftify.core.config import RaftConfig
+from raftify.core.entry_size import data_size
 from raftify.core.raft_log import RaftLog
 from raftify.core.read_only import ReadOnly, ReadState
+from raftify.core.runs import cut
 from raftify.core.storage import Storage
 from raftify.core.tracker import ProgressTracker
 from raftify.core.types import (
@@ -338,11 +340,11 @@ class RaftCore:
         if not self.uncommitted_state.maybe_increase_uncommitted_size(entries):
             return False
         term = self.term
-        index = self.raft_log.last_index()
+        index = self.raft_log.last_index() + 1
         for entry in entries:
-            index += 1
             entry.term = term
             entry.index = index
+            index = entry.end
         self.raft_log.append(entries)
         return True
 
@@ -421,7 +423,7 @@ class UncommittedState:
         """
         if self.max_uncommitted_size >= NO_LIMIT:
             return True
-        size = sum([len(entry.data) for entry in entries])
+        size = data_size(entries)
         total = size + self.uncommitted_size
         if size and self.uncommitted_size and total > self.max_uncommitted_size:
             return False
@@ -435,9 +437,7 @@ class UncommittedState:
         """
         if self.max_uncommitted_size >= NO_LIMIT or not entries:
             return True
-        skipped = max(0, self.last_log_tail_index + 1 - entries[0].index)
-        counted = entries[skipped:] if skipped else entries
-        size = sum([len(entry.data) for entry in counted])
+        size = data_size(cut(entries, self.last_log_tail_index + 1))
         if size > self.uncommitted_size:
             self.uncommitted_size = 0
             return False

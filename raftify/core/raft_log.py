@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from raftify.core.entry_size import fits, limit_size
+from raftify.core.runs import count_entries, cut, term_at
 from raftify.core.storage import Storage
 from raftify.core.types import Entry, Snapshot
 from raftify.core.unstable import Unstable
@@ -91,7 +92,7 @@ class RaftLog:
         return (
             f"committed={self.committed}, persisted={self.persisted}, applied={self.applied}, "
             f"unstable.offset={self.unstable.offset}, "
-            f"unstable.entries.len()={len(self.unstable.entries)}"
+            f"unstable.entries.len()={count_entries(self.unstable.entries)}"
         )
 
     # -- indexes and terms ------------------------------------------------------------------
@@ -105,7 +106,7 @@ class RaftLog:
         """Return the index of the last entry, or of the snapshot if there are no entries."""
         unstable = self.unstable
         if unstable.entries:
-            return unstable.offset + len(unstable.entries) - 1
+            return unstable.end - 1
         snapshot = unstable.snapshot
         # A cached index would hide a storage that keeps the entries after a replaced one.
         return self.store.last_index() if snapshot is None else snapshot.metadata.index
@@ -117,10 +118,9 @@ class RaftLog:
             Compacted, Unavailable: the range of the storage changed during the call.
         """
         unstable = self.unstable
-        position = index - unstable.offset
-        if 0 <= position < len(unstable.entries):
-            return unstable.entries[position].term
-        if position < 0 and index >= self.committed and unstable.snapshot is None:
+        if unstable.offset <= index < unstable.end:
+            return term_at(unstable.entries, index)
+        if index < unstable.offset and index >= self.committed and unstable.snapshot is None:
             try:  # optimized: a recent entry needs no check of the range
                 return self.store.term(index)
             except Compacted:
@@ -202,8 +202,9 @@ class RaftLog:
         The log either has an entry of another term at this index, or ends before it.
         """
         for entry in entries:
-            if not self.match_term(entry.index, entry.term):
-                return entry.index
+            for index in range(entry.index, entry.end):
+                if not self.match_term(index, entry.term):
+                    return index
         return 0
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int | None]:
@@ -262,10 +263,10 @@ class RaftLog:
             return None
         conflict = self.find_conflict(entries)
         if conflict:
-            self.append(entries[conflict - index - 1 :] if conflict > index + 1 else entries)
+            self.append(cut(entries, conflict))
             # The storage may still have the old entries from here on.
             self.persisted = min(self.persisted, conflict - 1)
-        last_new_index = index + len(entries)
+        last_new_index = index + count_entries(entries)
         self.commit_to(min(committed, last_new_index))
         return conflict, last_new_index
 
@@ -398,7 +399,7 @@ class RaftLog:
             raise InvariantViolation(
                 f"storage does not return entries of [{low}, {stored_high}): {error}"
             ) from error
-        if stored_high == high or len(found) < stored_high - low:
+        if stored_high == high or count_entries(found) < stored_high - low:
             return found
         return limit_size([*found, *self.unstable.slice(offset, high)], max_size_bytes)
 
@@ -406,7 +407,7 @@ class RaftLog:
         """Yield the entries in `[low, high)` in pages, to limit the memory use."""
         while low < high:
             page = self.slice(low, high, page_size_bytes)
-            low += len(page)
+            low += count_entries(page)
             yield page
 
     def snapshot(self, request_index: int, to: int) -> Snapshot:

@@ -74,7 +74,7 @@ def maybe_send_append(core: RaftCore, to: int, progress: Progress, *, allow_empt
         commit=log.committed,
     )
     if entries:
-        progress.update_state(entries[-1].index)
+        progress.update_state(entries[-1].end - 1)
     core.send(message)
     return True
 
@@ -91,12 +91,12 @@ def _try_batching(core: RaftCore, to: int, progress: Progress, entries: list[Ent
         if entries:
             # An empty append ends at its `index`. raft-rs adds any entries to it. After a rejection
             # moved the probe back, the follower would then acknowledge wrong indices.
-            end = message.entries[-1].index if message.entries else message.index
+            end = message.entries[-1].end - 1 if message.entries else message.index
             joined = message.entries + entries
             if end + 1 != entries[0].index or not _fits_in_message(core, joined):
                 return False
             message.entries = joined
-            progress.update_state(entries[-1].index)
+            progress.update_state(entries[-1].end - 1)
         message.commit = core.raft_log.committed
         return True
     return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftify.core.entry_size import approximate_size
+from raftify.core.runs import cut, term_at
 from raftify.core.types import Entry, Snapshot
 from raftify.errors import InvariantViolation
 
@@ -10,8 +11,8 @@ from raftify.errors import InvariantViolation
 class Unstable:
     """Entries, and possibly a snapshot, that are not written or are being written.
 
-    `entries[i]` has the index `offset + i`. `offset` can be lower than the last index of the
-    storage. Then the next write replaces the stored entries from there on.
+    `entries` begin at the index `offset`. That can be lower than the last index of the storage.
+    Then the next write replaces the stored entries from there on.
 
     Invariants: indexes are consecutive. The snapshot's index is lower than `offset`. `entries_size`
     is the `approximate_size` of `entries` in bytes.
@@ -25,11 +26,15 @@ class Unstable:
         self.entries_size = 0
         self.offset = offset
 
+    @property
+    def end(self) -> int:
+        """The index after the last entry, or `offset` if there is none."""
+        return self.entries[-1].end if self.entries else self.offset
+
     def maybe_term(self, index: int) -> int | None:
         """Return the term at `index`, or None if it is unknown here."""
         if index >= self.offset:
-            position = index - self.offset
-            return self.entries[position].term if position < len(self.entries) else None
+            return term_at(self.entries, index) if index < self.end else None
         if self.snapshot is not None and index == self.snapshot.metadata.index:
             return self.snapshot.metadata.term
         return None
@@ -43,13 +48,7 @@ class Unstable:
         """
         if index < self.offset or self.maybe_term(index) != term:
             return
-        written = index + 1 - self.offset
-        if written == len(self.entries):
-            self.entries = []
-            self.entries_size = 0
-        else:
-            self.entries_size -= approximate_size(self.entries[:written])
-            del self.entries[:written]
+        self._set_entries(cut(self.entries, index + 1))
         self.offset = index + 1
 
     def stable_snap(self, index: int) -> None:
@@ -59,37 +58,33 @@ class Unstable:
 
     def restore(self, snapshot: Snapshot) -> None:
         """Remove all entries, and start the log after `snapshot`."""
-        self.entries = []
-        self.entries_size = 0
+        self._set_entries([])
         self.offset = snapshot.metadata.index + 1
         self.snapshot = snapshot
 
     def truncate_and_append(self, entries: list[Entry]) -> None:
         """Append entries, and remove existing ones from their first index on."""
         after = entries[0].index
-        if after <= self.offset and self.entries:
-            # The storage has different entries there too. The next write replaces them.
-            self.entries = []
-            self.entries_size = 0
-        if after < self.offset:
-            self.offset = after
-        elif after < self.offset + len(self.entries):
-            keep = after - self.offset
-            self.entries_size -= approximate_size(self.entries[keep:])
-            del self.entries[keep:]
-        elif after > self.offset + len(self.entries):
+        if after > self.end:
             raise InvariantViolation(
-                f"cannot append at index {after}: the log ends at "
-                f"{self.offset + len(self.entries) - 1}"
+                f"cannot append at index {after}: the log ends at {self.end - 1}"
             )
+        if after < self.end:
+            self._set_entries(cut(self.entries, high=after))
+        # The storage can have different entries before `offset`. The next write replaces them.
+        self.offset = min(self.offset, after)
         self.entries.extend(entries)
         self.entries_size += approximate_size(entries)
 
     def slice(self, low: int, high: int) -> list[Entry]:
         """Return the entries in `[low, high)`. All of them must be unstable."""
-        if not self.offset <= low <= high <= self.offset + len(self.entries):
+        if not self.offset <= low <= high <= self.end:
             raise InvariantViolation(
                 f"entries [{low}, {high}) requested, but only "
-                f"[{self.offset}, {self.offset + len(self.entries)}) are unstable"
+                f"[{self.offset}, {self.end}) are unstable"
             )
-        return self.entries[low - self.offset : high - self.offset]
+        return cut(self.entries, low, high)
+
+    def _set_entries(self, entries: list[Entry]) -> None:
+        self.entries = entries
+        self.entries_size = approximate_size(entries)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftify.core.confchange import restore
+from raftify.core.runs import are_consecutive
 from raftify.core.tracker import ProgressTracker
 from raftify.core.types import Message, MessageType
 from raftify.errors import ConfChangeRejected, MalformedMessage
@@ -46,15 +47,17 @@ def _check_append(message: Message) -> None:
     Raises:
         MalformedMessage: the indexes are not consecutive, or the terms are not between `log_term`
             and the message's term in ascending order. Terms never decrease within a log (paper
-            section 5.3), and a leader has no entries of a later term than its own.
+            section 5.3), and a leader has no entries of a later term than its own. Or a run has a
+            membership change or an empty entry.
     """
     entries = message.entries
-    start = message.index + 1
-    if [entry.index for entry in entries] != list(range(start, start + len(entries))):
+    if entries and not (entries[0].index == message.index + 1 and are_consecutive(entries)):
         raise MalformedMessage(
             f"node {message.from_} sent entries after index {message.index} that are not "
             "consecutive; acknowledging them would lose data"
         )
+    if any(entry.entry_type or not all(entry.more) for entry in entries if entry.more):
+        raise MalformedMessage(f"node {message.from_} sent a run with an entry that is no proposal")
     # Terms of entries are at least 1. Only the position before the first entry has term 0.
     before = max(message.log_term, 1) if entries else message.log_term
     terms = [before, *[entry.term for entry in entries], message.term]

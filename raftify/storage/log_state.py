@@ -34,6 +34,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from raftify.core.runs import are_consecutive
 from raftify.core.types import (
     INVALID_ID,
     ConfState,
@@ -204,7 +205,7 @@ def plan_write(state: LogState, batch: WriteBatch, term_of: Callable[[int], int]
         )
         if low <= state.last_index:
             discard_from = low
-    last_index = entries[-1].index if entries else state.last_index
+    last_index = entries[-1].end - 1 if entries else state.last_index
     hard_state = state.hard_state
     if batch.hard_state is not None:
         hard_state = _next_hard_state(hard_state, batch.hard_state, last_index)
@@ -402,7 +403,7 @@ def _check_not_older(state: LogState, metadata: SnapshotMetadata) -> None:
 def _check_entries(state: LogState, entries: Sequence[Entry], committed: int) -> None:
     """Check that `entries` are consecutive, leave no gap, and replace no committed entry."""
     low = entries[0].index
-    if [entry.index for entry in entries] != list(range(low, low + len(entries))):
+    if not are_consecutive(entries):
         raise InvariantViolation(f"the {len(entries)} entries to append from {low} on have gaps")
     if low > state.last_index + 1:
         raise InvariantViolation(

@@ -14,37 +14,37 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1araftify/wire/eraftpb.proto\x12\x0fraftify.eraftpb\"y\n\x05\x45ntry\x12.\n\nentry_type\x18\x01 \x01(\x0e\x32\x1a.raftify.eraftpb.EntryType\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0f\n\x07\x63ontext\x18\x06 \x01(\x0cJ\x04\x08\x05\x10\x06\"q\n\tConfState\x12\x0e\n\x06voters\x18\x01 \x03(\x04\x12\x10\n\x08learners\x18\x02 \x03(\x04\x12\x17\n\x0fvoters_outgoing\x18\x03 \x03(\x04\x12\x15\n\rlearners_next\x18\x04 \x03(\x04\x12\x12\n\nauto_leave\x18\x05 \x01(\x08\"_\n\x10SnapshotMetadata\x12.\n\nconf_state\x18\x01 \x01(\x0b\x32\x1a.raftify.eraftpb.ConfState\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04term\x18\x03 \x01(\x04\"M\n\x08Snapshot\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x33\n\x08metadata\x18\x02 \x01(\x0b\x32!.raftify.eraftpb.SnapshotMetadata\"\xfc\x02\n\x07Message\x12.\n\x08msg_type\x18\x01 \x01(\x0e\x32\x1c.raftify.eraftpb.MessageType\x12\n\n\x02to\x18\x02 \x01(\x04\x12\x0c\n\x04\x66rom\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12\'\n\x07\x65ntries\x18\x07 \x03(\x0b\x32\x16.raftify.eraftpb.Entry\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\x04\x12+\n\x08snapshot\x18\t \x01(\x0b\x32\x19.raftify.eraftpb.Snapshot\x12\x0e\n\x06reject\x18\n \x01(\x08\x12\x13\n\x0breject_hint\x18\x0b \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x0c \x01(\x0c\x12\x18\n\x10request_snapshot\x18\r \x01(\x04\x12\x1b\n\x13\x64\x65precated_priority\x18\x0e \x01(\x04\x12\x13\n\x0b\x63ommit_term\x18\x0f \x01(\x04\x12\x10\n\x08priority\x18\x10 \x01(\x03\"7\n\tHardState\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x0c\n\x04vote\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x04\"p\n\nConfChange\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x34\n\x0b\x63hange_type\x18\x02 \x01(\x0e\x32\x1f.raftify.eraftpb.ConfChangeType\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x04 \x01(\x0c\"Y\n\x10\x43onfChangeSingle\x12\x34\n\x0b\x63hange_type\x18\x01 \x01(\x0e\x32\x1f.raftify.eraftpb.ConfChangeType\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\"\x8e\x01\n\x0c\x43onfChangeV2\x12\x39\n\ntransition\x18\x01 \x01(\x0e\x32%.raftify.eraftpb.ConfChangeTransition\x12\x32\n\x07\x63hanges\x18\x02 \x03(\x0b\x32!.raftify.eraftpb.ConfChangeSingle\x12\x0f\n\x07\x63ontext\x18\x03 \x01(\x0c*H\n\tEntryType\x12\x0f\n\x0b\x45ntryNormal\x10\x00\x12\x13\n\x0f\x45ntryConfChange\x10\x01\x12\x15\n\x11\x45ntryConfChangeV2\x10\x02*\x8c\x03\n\x0bMessageType\x12\n\n\x06MsgHup\x10\x00\x12\x0b\n\x07MsgBeat\x10\x01\x12\x0e\n\nMsgPropose\x10\x02\x12\r\n\tMsgAppend\x10\x03\x12\x15\n\x11MsgAppendResponse\x10\x04\x12\x12\n\x0eMsgRequestVote\x10\x05\x12\x1a\n\x16MsgRequestVoteResponse\x10\x06\x12\x0f\n\x0bMsgSnapshot\x10\x07\x12\x10\n\x0cMsgHeartbeat\x10\x08\x12\x18\n\x14MsgHeartbeatResponse\x10\t\x12\x12\n\x0eMsgUnreachable\x10\n\x12\x11\n\rMsgSnapStatus\x10\x0b\x12\x12\n\x0eMsgCheckQuorum\x10\x0c\x12\x15\n\x11MsgTransferLeader\x10\r\x12\x11\n\rMsgTimeoutNow\x10\x0e\x12\x10\n\x0cMsgReadIndex\x10\x0f\x12\x14\n\x10MsgReadIndexResp\x10\x10\x12\x15\n\x11MsgRequestPreVote\x10\x11\x12\x1d\n\x19MsgRequestPreVoteResponse\x10\x12*<\n\x14\x43onfChangeTransition\x12\x08\n\x04\x41uto\x10\x00\x12\x0c\n\x08Implicit\x10\x01\x12\x0c\n\x08\x45xplicit\x10\x02*A\n\x0e\x43onfChangeType\x12\x0b\n\x07\x41\x64\x64Node\x10\x00\x12\x0e\n\nRemoveNode\x10\x01\x12\x12\n\x0e\x41\x64\x64LearnerNode\x10\x02\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1araftify/wire/eraftpb.proto\x12\x0fraftify.eraftpb\"\x87\x01\n\x05\x45ntry\x12.\n\nentry_type\x18\x01 \x01(\x0e\x32\x1a.raftify.eraftpb.EntryType\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x12\x0f\n\x07\x63ontext\x18\x06 \x01(\x0c\x12\x0c\n\x04more\x18\x07 \x03(\x0cJ\x04\x08\x05\x10\x06\"q\n\tConfState\x12\x0e\n\x06voters\x18\x01 \x03(\x04\x12\x10\n\x08learners\x18\x02 \x03(\x04\x12\x17\n\x0fvoters_outgoing\x18\x03 \x03(\x04\x12\x15\n\rlearners_next\x18\x04 \x03(\x04\x12\x12\n\nauto_leave\x18\x05 \x01(\x08\"_\n\x10SnapshotMetadata\x12.\n\nconf_state\x18\x01 \x01(\x0b\x32\x1a.raftify.eraftpb.ConfState\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04term\x18\x03 \x01(\x04\"M\n\x08Snapshot\x12\x0c\n\x04\x64\x61ta\x18\x01 \x01(\x0c\x12\x33\n\x08metadata\x18\x02 \x01(\x0b\x32!.raftify.eraftpb.SnapshotMetadata\"\xfc\x02\n\x07Message\x12.\n\x08msg_type\x18\x01 \x01(\x0e\x32\x1c.raftify.eraftpb.MessageType\x12\n\n\x02to\x18\x02 \x01(\x04\x12\x0c\n\x04\x66rom\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12\'\n\x07\x65ntries\x18\x07 \x03(\x0b\x32\x16.raftify.eraftpb.Entry\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\x04\x12+\n\x08snapshot\x18\t \x01(\x0b\x32\x19.raftify.eraftpb.Snapshot\x12\x0e\n\x06reject\x18\n \x01(\x08\x12\x13\n\x0breject_hint\x18\x0b \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x0c \x01(\x0c\x12\x18\n\x10request_snapshot\x18\r \x01(\x04\x12\x1b\n\x13\x64\x65precated_priority\x18\x0e \x01(\x04\x12\x13\n\x0b\x63ommit_term\x18\x0f \x01(\x04\x12\x10\n\x08priority\x18\x10 \x01(\x03\"7\n\tHardState\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x0c\n\x04vote\x18\x02 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x04\"p\n\nConfChange\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x34\n\x0b\x63hange_type\x18\x02 \x01(\x0e\x32\x1f.raftify.eraftpb.ConfChangeType\x12\x0f\n\x07node_id\x18\x03 \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x04 \x01(\x0c\"Y\n\x10\x43onfChangeSingle\x12\x34\n\x0b\x63hange_type\x18\x01 \x01(\x0e\x32\x1f.raftify.eraftpb.ConfChangeType\x12\x0f\n\x07node_id\x18\x02 \x01(\x04\"\x8e\x01\n\x0c\x43onfChangeV2\x12\x39\n\ntransition\x18\x01 \x01(\x0e\x32%.raftify.eraftpb.ConfChangeTransition\x12\x32\n\x07\x63hanges\x18\x02 \x03(\x0b\x32!.raftify.eraftpb.ConfChangeSingle\x12\x0f\n\x07\x63ontext\x18\x03 \x01(\x0c*H\n\tEntryType\x12\x0f\n\x0b\x45ntryNormal\x10\x00\x12\x13\n\x0f\x45ntryConfChange\x10\x01\x12\x15\n\x11\x45ntryConfChangeV2\x10\x02*\x8c\x03\n\x0bMessageType\x12\n\n\x06MsgHup\x10\x00\x12\x0b\n\x07MsgBeat\x10\x01\x12\x0e\n\nMsgPropose\x10\x02\x12\r\n\tMsgAppend\x10\x03\x12\x15\n\x11MsgAppendResponse\x10\x04\x12\x12\n\x0eMsgRequestVote\x10\x05\x12\x1a\n\x16MsgRequestVoteResponse\x10\x06\x12\x0f\n\x0bMsgSnapshot\x10\x07\x12\x10\n\x0cMsgHeartbeat\x10\x08\x12\x18\n\x14MsgHeartbeatResponse\x10\t\x12\x12\n\x0eMsgUnreachable\x10\n\x12\x11\n\rMsgSnapStatus\x10\x0b\x12\x12\n\x0eMsgCheckQuorum\x10\x0c\x12\x15\n\x11MsgTransferLeader\x10\r\x12\x11\n\rMsgTimeoutNow\x10\x0e\x12\x10\n\x0cMsgReadIndex\x10\x0f\x12\x14\n\x10MsgReadIndexResp\x10\x10\x12\x15\n\x11MsgRequestPreVote\x10\x11\x12\x1d\n\x19MsgRequestPreVoteResponse\x10\x12*<\n\x14\x43onfChangeTransition\x12\x08\n\x04\x41uto\x10\x00\x12\x0c\n\x08Implicit\x10\x01\x12\x0c\n\x08\x45xplicit\x10\x02*A\n\x0e\x43onfChangeType\x12\x0b\n\x07\x41\x64\x64Node\x10\x00\x12\x0e\n\nRemoveNode\x10\x01\x12\x12\n\x0e\x41\x64\x64LearnerNode\x10\x02\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftify.wire.eraftpb_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
-  _globals['_ENTRYTYPE']._serialized_start=1251
-  _globals['_ENTRYTYPE']._serialized_end=1323
-  _globals['_MESSAGETYPE']._serialized_start=1326
-  _globals['_MESSAGETYPE']._serialized_end=1722
-  _globals['_CONFCHANGETRANSITION']._serialized_start=1724
-  _globals['_CONFCHANGETRANSITION']._serialized_end=1784
-  _globals['_CONFCHANGETYPE']._serialized_start=1786
-  _globals['_CONFCHANGETYPE']._serialized_end=1851
-  _globals['_ENTRY']._serialized_start=47
-  _globals['_ENTRY']._serialized_end=168
-  _globals['_CONFSTATE']._serialized_start=170
-  _globals['_CONFSTATE']._serialized_end=283
-  _globals['_SNAPSHOTMETADATA']._serialized_start=285
-  _globals['_SNAPSHOTMETADATA']._serialized_end=380
-  _globals['_SNAPSHOT']._serialized_start=382
-  _globals['_SNAPSHOT']._serialized_end=459
-  _globals['_MESSAGE']._serialized_start=462
-  _globals['_MESSAGE']._serialized_end=842
-  _globals['_HARDSTATE']._serialized_start=844
-  _globals['_HARDSTATE']._serialized_end=899
-  _globals['_CONFCHANGE']._serialized_start=901
-  _globals['_CONFCHANGE']._serialized_end=1013
-  _globals['_CONFCHANGESINGLE']._serialized_start=1015
-  _globals['_CONFCHANGESINGLE']._serialized_end=1104
-  _globals['_CONFCHANGEV2']._serialized_start=1107
-  _globals['_CONFCHANGEV2']._serialized_end=1249
+  _globals['_ENTRYTYPE']._serialized_start=1266
+  _globals['_ENTRYTYPE']._serialized_end=1338
+  _globals['_MESSAGETYPE']._serialized_start=1341
+  _globals['_MESSAGETYPE']._serialized_end=1737
+  _globals['_CONFCHANGETRANSITION']._serialized_start=1739
+  _globals['_CONFCHANGETRANSITION']._serialized_end=1799
+  _globals['_CONFCHANGETYPE']._serialized_start=1801
+  _globals['_CONFCHANGETYPE']._serialized_end=1866
+  _globals['_ENTRY']._serialized_start=48
+  _globals['_ENTRY']._serialized_end=183
+  _globals['_CONFSTATE']._serialized_start=185
+  _globals['_CONFSTATE']._serialized_end=298
+  _globals['_SNAPSHOTMETADATA']._serialized_start=300
+  _globals['_SNAPSHOTMETADATA']._serialized_end=395
+  _globals['_SNAPSHOT']._serialized_start=397
+  _globals['_SNAPSHOT']._serialized_end=474
+  _globals['_MESSAGE']._serialized_start=477
+  _globals['_MESSAGE']._serialized_end=857
+  _globals['_HARDSTATE']._serialized_start=859
+  _globals['_HARDSTATE']._serialized_end=914
+  _globals['_CONFCHANGE']._serialized_start=916
+  _globals['_CONFCHANGE']._serialized_end=1028
+  _globals['_CONFCHANGESINGLE']._serialized_start=1030
+  _globals['_CONFCHANGESINGLE']._serialized_end=1119
+  _globals['_CONFCHANGEV2']._serialized_start=1122
+  _globals['_CONFCHANGEV2']._serialized_end=1264
 # @@protoc_insertion_point(module_scope)

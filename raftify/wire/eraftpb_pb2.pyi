@@ -75,18 +75,20 @@ RemoveNode: ConfChangeType
 AddLearnerNode: ConfChangeType
 
 class Entry(_message.Message):
-    __slots__ = ("entry_type", "term", "index", "data", "context")
+    __slots__ = ("entry_type", "term", "index", "data", "context", "more")
     ENTRY_TYPE_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     entry_type: EntryType
     term: int
     index: int
     data: bytes
     context: bytes
-    def __init__(self, entry_type: _Optional[_Union[EntryType, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ..., data: _Optional[bytes] = ..., context: _Optional[bytes] = ...) -> None: ...
+    more: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, entry_type: _Optional[_Union[EntryType, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ..., data: _Optional[bytes] = ..., context: _Optional[bytes] = ..., more: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ConfState(_message.Message):
     __slots__ = ("voters", "learners", "voters_outgoing", "learners_next", "auto_leave")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from raftify.core.types import HardState
 from raftify.storage.interface import StableStorage, WriteBatch
 from raftify.testing.suites.storage_data import IDENTITY, MEMBERS, make_entries, make_snapshot
@@ -19,3 +21,12 @@ def fill(storage: StableStorage) -> None:
     storage.save_snapshot(make_snapshot(storage, 60))
     storage.compact(50)
     storage.save_peer_store_id(3, "three")
+
+
+def as_runs(entries, length):
+    """Return the same log with `length` entries in each object."""
+    parts = [entries[start : start + length] for start in range(0, len(entries), length)]
+    return [
+        replace(first, encoded=None, more=tuple(entry.data for entry in more))
+        for first, *more in parts
+    ]

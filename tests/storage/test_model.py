@@ -13,6 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from examples.kvstore.log_store import SqliteStore
 from raftify.config import Config
 from raftify.core.entry_size import limit_size
+from raftify.core.runs import count_entries, singles
 from raftify.core.types import Entry, HardState, SnapshotMetadata
 from raftify.errors import Compacted, Unavailable
 from raftify.storage import (
@@ -23,7 +24,7 @@ from raftify.storage import (
     StableStorage,
     WriteBatch,
 )
-from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
+from tests.storage.making import IDENTITY, MEMBERS, as_runs, make_entries, make_snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -43,6 +44,7 @@ class StorageMachine(RuleBasedStateMachine):
         self.state = HardState(1, 0, 1)
         self.snapshot_index = 1
         self.snapshot_data = b""
+        self.has_runs = False
 
     def make(self) -> StableStorage:
         return MemStorage.create()
@@ -63,10 +65,9 @@ class StorageMachine(RuleBasedStateMachine):
         size=st.sampled_from([0, 20, 300, 70_000]),
         commit=st.integers(0, 30),
         vote=st.integers(1, 3),
+        run_length=st.sampled_from([1, 1, 3, 10]),
     )
-    def append(
-        self, *, back: int, count: int, new_term: bool, size: int, commit: int, vote: int
-    ) -> None:
+    def append(self, *, back, count, new_term, size, commit, vote, run_length):
         """Append entries or replace uncommitted ones, and increase the commit index."""
         low = max(self.last + 1 - back, self.state.commit + 1)
         term = self.state.term + (new_term or low <= self.last)
@@ -76,6 +77,9 @@ class StorageMachine(RuleBasedStateMachine):
         self.log[low - self.before - 1 :] = entries
         new_commit = min(self.state.commit + commit, self.last)
         self.state = HardState(term, vote, new_commit)
+        if self.storage.stores_runs and run_length > 1:
+            entries = as_runs(entries, run_length)
+            self.has_runs = True
         self.storage.write(WriteBatch(entries=entries, hard_state=self.state))
 
     @rule(vote=st.integers(0, 3))
@@ -133,15 +137,20 @@ class StorageMachine(RuleBasedStateMachine):
                 self.storage.entries(low, high)
         else:
             expected = self.log[low - self.before - 1 : high - self.before - 1]
-            assert self.storage.entries(low, high) == expected
-            assert self.storage.entries(low, high, limit) == limit_size(expected, limit)
+            assert singles(self.storage.entries(low, high)) == expected
+            limited = self.storage.entries(low, high, limit)
+            if self.has_runs:
+                assert limited == limit_size(limited, limit)
+                assert singles(limited) == expected[: max(count_entries(limited), 1)]
+            else:
+                assert limited == limit_size(expected, limit)
 
     @invariant()
     def store_is_equal_to_the_model(self) -> None:
         storage = self.storage
         assert (storage.first_index(), storage.last_index()) == (self.before + 1, self.last)
         assert storage.initial_state().hard_state == self.state
-        assert storage.entries(self.before + 1, self.last + 1) == self.log
+        assert singles(storage.entries(self.before + 1, self.last + 1)) == self.log
         for index in (self.before, (self.before + self.last) // 2, self.last):
             assert storage.term(index) == self.term_of(index)
         metadata = SnapshotMetadata(

@@ -84,6 +84,7 @@ def test_field_numbers_are_those_of_raft_rs() -> None:
         name: {field.name: field.number for field in message.fields}
         for name, message in eraftpb_pb2.DESCRIPTOR.message_types_by_name.items()
     }
+    assert numbers["Entry"].pop("more") == 7  # raft-rs has no field with this number
     assert numbers["Entry"] == {"entry_type": 1, "term": 2, "index": 3, "data": 4, "context": 6}
     assert numbers["HardState"] == {"term": 1, "vote": 2, "commit": 3}
     assert numbers["Snapshot"] == {"data": 1, "metadata": 2}

@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
+from raftify.core.runs import count_entries
 from raftify.core.types import INVALID_ID, Message, MessageType, Role
 from raftify.errors import RaftifyError
 from raftify.node.apply.applier import Applier
@@ -77,7 +78,7 @@ class ApprovalExchange:
         for message in messages:
             # A late member gets an approval within the entries that it has, and applies meanwhile.
             if message.msg_type is _APPEND:
-                index = min(for_appends, message.index + len(message.entries))
+                index = min(for_appends, message.index + count_entries(message.entries))
             elif message.msg_type is _HEARTBEAT:
                 index = min(self._state.applied, message.commit)
             else:

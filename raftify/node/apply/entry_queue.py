@@ -1,14 +1,17 @@
-"""EntryQueue: the committed entries that wait in memory for the applier.
+"""The entries that wait in memory for the applier, and their decoded objects.
 
-It only saves reading them from the log, so it can drop any entries.
+Both only save work: reading an entry from the log, and decoding it. So any of them can be dropped.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
+from itertools import count, repeat
 from typing import Final
 
 from raftify.core.entry_size import approximate_size
+from raftify.core.runs import count_entries
 from raftify.core.types import Entry
 from raftify.node.apply.log_entries import BATCH_BYTES
 
@@ -36,16 +39,16 @@ class EntryQueue:
         """
         first = entries[0].index
         batches = self._batches
-        follows = batches[-1][-1].index + 1 == first if batches else first in first_indexes
+        follows = batches[-1][-1].end == first if batches else first in first_indexes
         has_room = len(batches) < _MAX_QUEUED_BATCHES
-        if follows and has_room and self._count + len(entries) <= _MAX_QUEUED_ENTRIES:
+        if follows and has_room and self._count + count_entries(entries) <= _MAX_QUEUED_ENTRIES:
             batches.append(entries)
-            self._count += len(entries)
+            self._count += count_entries(entries)
 
     def put_back(self, entries: list[Entry]) -> None:
         """Return entries that were taken, but not applied."""
         self._batches.appendleft(entries)
-        self._count += len(entries)
+        self._count += count_entries(entries)
 
     def clear(self) -> None:
         self._batches.clear()
@@ -56,18 +59,48 @@ class EntryQueue:
         batches = self._batches
         while batches:
             entries = batches.popleft()
-            self._count -= len(entries)
+            self._count -= count_entries(entries)
             if entries[0].index != low:
                 continue
             while batches and _may_join(entries, batches[0], target):
-                self._count -= len(batches[0])
+                self._count -= count_entries(batches[0])
                 entries = entries + batches.popleft()
             return entries
         return None
 
 
+class DecodedEntries:
+    """The objects that a leader has decoded from its proposals, until it applies them.
+
+    `apply` may change or keep such an object, so it must get each of them only once.
+    """
+
+    def __init__(self) -> None:
+        self._term = 0
+        #: By index, for the entries of `_term`. None means that the entry is not decoded.
+        self._objects: dict[int, object] = {}
+
+    def add(self, term: int, index: int, objects: Sequence[object]) -> None:
+        """Keep `objects`, which belong to the entries from `index` on."""
+        if self._enter(term):
+            self._objects.update(zip(count(index), objects))
+
+    def take(self, term: int, indexes: range) -> list[object]:
+        """Remove and return the object of each index, or return an empty list if none is known."""
+        if not (self._enter(term) and self._objects):
+            return []
+        return [*map(self._objects.pop, indexes, repeat(None))]
+
+    def _enter(self, term: int) -> bool:
+        """Drop the objects of earlier terms. Return False if `term` is such an earlier one."""
+        if term > self._term:
+            self._term = term
+            self._objects.clear()
+        return term == self._term
+
+
 def _may_join(entries: list[Entry], later: list[Entry], target: int) -> bool:
     """A joined batch can return to the queue, so its bytes need a limit, too."""
-    is_next = entries[-1].index + 1 == later[0].index <= target
-    is_few = len(entries) < _JOINED_ENTRIES
+    is_next = entries[-1].end == later[0].index <= target
+    is_few = count_entries(entries) < _JOINED_ENTRIES
     return is_next and is_few and approximate_size(entries) < BATCH_BYTES

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from typing import Final
 
+from raftify.core.runs import count_entries
 from raftify.core.types import Entry, EntryType
 from raftify.errors import LogTemporarilyUnavailable, MalformedMessage
 from raftify.formats.sessions import SessionEntry, has_header
@@ -29,7 +30,7 @@ async def read_log(storage: StableStorage, after: int, last: int) -> AsyncGenera
             await asyncio.sleep(FETCH_RETRY_INTERVAL)
             continue
         yield entries
-        after = entries[-1].index
+        after = entries[-1].end - 1
         await asyncio.sleep(0)  # a long log must not block the event loop
 
 
@@ -55,28 +56,34 @@ def state_command(entry: Entry) -> StateCommand | None:
     return None
 
 
-def up_to_command(entries: list[Entry], unusual: list[Entry]) -> tuple[int, StateCommand | None]:
+def payloads_of(entries: list[Entry]) -> list[bytes | None]:
+    """Return `state_machine_payload` for each index of `entries`."""
+    payloads: list[bytes | None] = []
+    for entry in entries:
+        payloads.append(state_machine_payload(entry))
+        payloads += entry.more
+    return payloads
+
+
+def up_to_command(entries: list[Entry]) -> tuple[int, StateCommand | None]:
     """Return the size of a batch that ends with its first command, and that command.
 
     `SetRelease` is a separate batch.
-
-    Args:
-        unusual: those of `entries` that can be a command.
     """
-    for entry in unusual:
+    for entry in entries:
         if command := state_command(entry):
             position = entry.index - entries[0].index
             if isinstance(command, SetRelease) and position:
                 return position, None
             return position + 1, command
-    return len(entries), None
+    return count_entries(entries), None
 
 
-def stamps_in(entries: list[Entry], end: int) -> list[tuple[int, Stamp]]:
-    """Return the stamps of the entries before the index `end`, each with its index."""
+def stamps_in(entries: list[Entry]) -> list[tuple[int, Stamp]]:
+    """Return the stamps of `entries`, each with its index."""
     stamps = []
     for entry in entries:
-        if entry.entry_type or entry.index >= end:
+        if entry.entry_type:
             continue
         if entry.context.startswith(PROPOSAL_MARK):
             stamp = read_stamp(entry.context)
@@ -91,6 +98,4 @@ def stamps_in(entries: list[Entry], end: int) -> list[tuple[int, Stamp]]:
 def count_first_term(entries: Sequence[Entry]) -> int:
     """Return how many of the entries have the term of the first one."""
     term = entries[0].term
-    if entries[-1].term == term:
-        return len(entries)
-    return sum(entry.term == term for entry in entries)
+    return count_entries([entry for entry in entries if entry.term == term])

@@ -45,7 +45,14 @@ class LoopParts:
         self.calls = RecentCalls(state.condition, on_results)
         self.broadcaster = CommitBroadcaster(context)
         self.requests = RequestQueue(
-            context, raw, quota, self.calls, self.broadcaster, apply.releases, clock
+            context,
+            raw,
+            quota,
+            self.calls,
+            self.broadcaster,
+            apply.releases,
+            clock,
+            apply.applier.decoded,
         )
         self.writer = LogWriter(
             context.storage, context.executors.storage, on_persisted, context.latencies

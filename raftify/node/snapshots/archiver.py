@@ -56,7 +56,7 @@ class Archiver:
                 low, error,
             )  # fmt: skip
             return low
-        return entries[-1].index + 1
+        return entries[-1].end
 
 
 def open_archive(config: Config, storage: StableStorage) -> LogArchive:

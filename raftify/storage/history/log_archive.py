@@ -39,6 +39,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from raftify.concurrency.files import reject_links
+from raftify.core.runs import cut, singles
 from raftify.core.types import Entry
 from raftify.errors import (
     MalformedMessage,
@@ -140,7 +141,7 @@ class LogArchive:
             StorageFull: the disk is full. No entry was archived.
             StorageError: the file cannot be written.
         """
-        entries = [entry for entry in entries if entry.index > self.last_index]
+        entries = singles(cut(entries, self.last_index + 1))
         if not entries:
             return
         segment = Segment(entries[0].index, entries[-1].index, self._directory)

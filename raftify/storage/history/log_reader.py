@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from raftify.concurrency.files import reject_links
+from raftify.core.runs import singles
 from raftify.core.types import Entry, HardState, Snapshot
 from raftify.errors import (
     Compacted,
@@ -279,9 +280,9 @@ class LogReader:
         while low < high and not is_end:
             blocks, last_txn_id, is_end = retry_on_concurrent_write(lambda: self._view.read(read))
             for block in blocks:
-                for index in range(max(low, block.first_index), min(high, block.end)):
-                    last = block.entry(index, self._env.path)
-                    yield last
+                for entry in singles(block.entries(low, high, self._env.path)):
+                    last = entry
+                    yield entry
                 low = max(low, block.end)
 
     def _check_not_replaced(self, txn: Transaction, state: LogState, entry: Entry) -> None:
@@ -295,7 +296,7 @@ class LogReader:
             term = state.compacted_term
         elif index <= state.last_index:
             [block, *_] = entry_blocks.read_blocks(self._env, txn, index, index + 1, 0)
-            term = block.entry(index, self._env.path).term
+            term = block.term(index, self._env.path)
         else:
             raise _EntriesReplaced
         if term != entry.term:

@@ -36,7 +36,6 @@ from raftify.storage.backend import RECOVERY_HINT, Environment, Transaction
 from raftify.storage.log_state import LogChange, LogState
 from raftify.storage.records import format as schema
 from raftify.storage.records import metadata as records
-from raftify.wire.codec import encode_entries
 
 #: Bytes after which a caller that reads many entries should begin a new transaction.
 READ_BYTES: Final = 1 << 20
@@ -135,10 +134,10 @@ def _missing_entry(env: Environment, index: int) -> StorageCorrupted:
 
 def change_log(
     env: Environment, txn: Transaction, change: LogChange, checksums: schema.Checksums
-) -> tuple[list[int], schema.Checksums]:
+) -> schema.Checksums:
     """Delete and append the entries of `change`. The caller must then write `change.state`.
 
-    Returns the encoded sizes of the appended entries, and the checksums for `put_state`.
+    Returns the checksums for `put_state`.
     """
     last_crc32 = checksums.last_block
     if change.discard_all:
@@ -146,14 +145,12 @@ def change_log(
         last_crc32 = 0
     elif change.discard_from is not None:
         last_crc32 = _delete_from(env, txn, change.discard_from)
-    sizes: list[int] = []
     if change.entries:
-        encoded = encode_entries(change.entries)
-        sizes = list(map(len, encoded))
-        for key, value in schema.pack_blocks(change.entries[0].index, encoded, sizes, last_crc32):
+        items = schema.block_items(change.entries)
+        for key, value in schema.pack_blocks(change.entries[0].index, items, last_crc32):
             txn.put(key, value, append=True, db=env.log_db)
             last_crc32 = schema.stored_crc32(value)
-    return sizes, schema.Checksums(last_crc32, checksums.meta)
+    return schema.Checksums(last_crc32, checksums.meta)
 
 
 def _delete_from(env: Environment, txn: Transaction, index: int) -> int:
@@ -166,10 +163,10 @@ def _delete_from(env: Environment, txn: Transaction, index: int) -> int:
         found = cursor.set_range(schema.pack_key(block.first_index))
         while found:
             found = cursor.delete() and bool(cursor.key())
-    kept = block.encoded[: index - block.first_index]
+    kept = schema.block_items(block.entries(block.first_index, index, env.path))
     if not kept:
         return block.previous_crc32
-    value = schema.pack_block(block.first_index, kept, list(map(len, kept)), block.previous_crc32)
+    value = schema.pack_block(block.first_index, kept, block.previous_crc32)
     txn.put(schema.pack_key(block.first_index), value, append=True, db=env.log_db)
     return schema.stored_crc32(value)
 

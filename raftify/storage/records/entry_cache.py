@@ -29,6 +29,7 @@ from collections.abc import Iterable, Sequence
 from itertools import accumulate
 from typing import Final
 
+from raftify.core.runs import count_entries, cut, position_of, term_at
 from raftify.core.types import Entry
 
 #: Estimated memory for a cached entry, in addition to twice its encoded size (its data and its
@@ -51,14 +52,14 @@ class EntryCache:
         #: Index of the first cached entry, or of the next entry if the cache is empty.
         self.first = first
         self._entries: list[Entry] = []
-        #: For each entry, the encoded bytes of all entries up to and including it, plus `_base`.
+        #: For each item, the encoded bytes of all items up to and including it, plus `_base`.
         #: The size of a range is then one subtraction, and a binary search finds a size limit.
         self._sums: list[int] = []
         #: The encoded bytes of the evicted entries. With it, an eviction need not change the sums.
         self._base = 0
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return count_entries(self._entries)
 
     @staticmethod
     def can_keep(count: int, size_bytes: int, limit_bytes: int) -> bool:
@@ -70,18 +71,19 @@ class EntryCache:
         fits = memory_bytes <= int(limit_bytes * _CACHE_SHARE_KEPT)
         return fits and count <= int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT)
 
-    def entry(self, index: int) -> Entry:
-        """Return the entry at `index`, which must be in the cache."""
-        return self._entries[index - self.first]
+    def term(self, index: int) -> int:
+        """Return the term at `index`, which must be in the cache."""
+        return term_at(self._entries, index)
 
     def entries(self, low: int, high: int, max_size_bytes: int | None) -> list[Entry]:
         """Return the entries `[low, high)` like `StableStorage.entries`. `low` must be cached."""
-        start, end = low - self.first, high - self.first
+        start = position_of(self._entries, low)
+        end = position_of(self._entries, high - 1) + 1
         if max_size_bytes is not None:
             before = self._sums[start - 1] if start else self._base
             fitting = bisect_right(self._sums, before + max_size_bytes, start, end)
             end = min(end, max(fitting, start + 1))
-        return self._entries[start:end]
+        return cut(self._entries[start:end], low, high)
 
     def extended(
         self, entries: Sequence[Entry], sizes: Iterable[int], limit_bytes: int
@@ -96,34 +98,37 @@ class EntryCache:
         next(sums)
         self._entries += entries
         self._sums += sums
-        if len(self._sums) <= _MAX_CACHED_ENTRIES and self._memory_bytes(0) <= limit_bytes:
+        if len(self) <= _MAX_CACHED_ENTRIES and self._memory_bytes(0) <= limit_bytes:
             return self
         return self._evict(int(limit_bytes * _CACHE_SHARE_KEPT))
 
     def without_from(self, index: int) -> EntryCache:
         """Return a new cache without the entries from `index` on."""
         cache = EntryCache(min(index, self.first))
-        keep = max(index - self.first, 0)
-        cache._entries = self._entries[:keep]
-        cache._sums = self._sums[:keep]
+        cache._entries = cut(self._entries, high=index)
+        # A divided run keeps its former size, which errs on the safe side of each limit.
+        cache._sums = self._sums[: len(cache._entries)]
         cache._base = self._base
         return cache
 
     def _memory_bytes(self, position: int) -> int:
         """Return the estimated memory of the entries from list position `position` on."""
         before = self._sums[position - 1] if position else self._base
-        return 2 * (self._sums[-1] - before) + _ENTRY_OVERHEAD_BYTES * (len(self._sums) - position)
+        count = self._entries[-1].end - self._entries[position].index
+        return 2 * (self._sums[-1] - before) + _ENTRY_OVERHEAD_BYTES * count
 
     def _evict(self, limit_bytes: int) -> EntryCache:
         """Return a new cache with the last entries that need up to `limit_bytes` of memory."""
         # Find the first position from which the entries fit. The memory falls with the position,
         # but `bisect_left` needs rising values, so both sides are negated.
-        cut = bisect_left(
+        start = bisect_left(
             range(len(self._sums)), -limit_bytes, key=lambda position: -self._memory_bytes(position)
         )
-        cut = max(cut, len(self._sums) - int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT))
-        cache = EntryCache(self.first + cut)
-        cache._entries = self._entries[cut:]
-        cache._sums = self._sums[cut:]
-        cache._base = self._sums[cut - 1] if cut else self._base
+        end = self._entries[-1].end
+        last_evicted = end - int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT) - 1
+        start = max(start, position_of(self._entries, last_evicted) + 1)
+        cache = EntryCache(self._entries[start].index if start < len(self._entries) else end)
+        cache._entries = self._entries[start:]
+        cache._sums = self._sums[start:]
+        cache._base = self._sums[start - 1] if start else self._base
         return cache

@@ -14,6 +14,9 @@ little-endian unless stated otherwise.
         n * 4 bytes   size of each entry
             ...       the entries, encoded as the protobuf message eraftpb.Entry
 
+From format 3 on, such a message can be a run (`core/runs.py`). Its further entries have the size 0.
+For example, the sizes 70, 0, 0 and 30 describe a run of three entries, and a single entry.
+
 A transaction creates one block, or several if its entries are large. One record for each entry
 would be 50 times slower while the event loop is busy (measured: 100 us instead of 2 us per entry).
 The reason is that py-lmdb releases the GIL in every call, and must wait to get it back.
@@ -50,17 +53,17 @@ import struct
 import zlib
 from bisect import bisect_right
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
+from raftify.core.runs import cut
 from raftify.core.types import Entry, HardState
 from raftify.errors import MalformedMessage, StorageCorrupted
 from raftify.storage.backend import RECOVERY_HINT
 from raftify.storage.interface import StoreIdentity
 from raftify.storage.log_state import LogState
-from raftify.wire.codec import decode_entries, decode_entry
+from raftify.wire.codec import decode_entry, encode_entry
 
 LOG_DB: Final = b"log"
 META_DB: Final = b"meta"
@@ -134,6 +137,7 @@ class EntryBlock:
     """A block of consecutive entries that was read from the log. The entries are still encoded."""
 
     first_index: int
+    #: One item for each index; see `block_items`.
     encoded: Sequence[bytes]
     #: The checksum of this block, and its copy of the checksum of the block before it.
     crc32: int = 0
@@ -144,30 +148,42 @@ class EntryBlock:
         """The index after the last entry."""
         return self.first_index + len(self.encoded)
 
-    def entry(self, index: int, source: object) -> Entry:
-        """Decode the entry at `index`.
+    def term(self, index: int, source: object) -> int:
+        """Return the term at `index`. Raises like `entries`."""
+        return self._decode(self._start_of(index), source).term
+
+    def entries(self, low: int, high: int, source: object) -> list[Entry]:
+        """Decode the entries of `[low, high)` that are in this block.
 
         Raises:
-            StorageCorrupted: it cannot be decoded. The message names `source`.
+            StorageCorrupted: one cannot be decoded. The message names `source`.
         """
+        index = max(low, self.first_index)
+        if index < self.end:
+            index = self._start_of(index)
+        entries = []
+        while index < min(high, self.end):
+            entries.append(self._decode(index, source))
+            index = entries[-1].end
+        return cut(entries, low, high)
+
+    def _start_of(self, index: int) -> int:
+        """Return the first index of the run that has `index`."""
+        while index > self.first_index and not self.encoded[index - self.first_index]:
+            index -= 1
+        return index
+
+    def _decode(self, index: int, source: object) -> Entry:
+        position = index - self.first_index
         try:
-            entry = decode_entry(self.encoded[index - self.first_index])
+            entry = decode_entry(self.encoded[position])
         except MalformedMessage as error:
             raise _corrupted(source, index, f"it cannot be decoded: {error}") from error
         if entry.index != index:
             raise _corrupted(source, index, f"it contains the index {entry.index}")
+        if entry.end > self.end or any(self.encoded[position + 1 : entry.end - self.first_index]):
+            raise _corrupted(source, index, "its run is longer than its place in the block")
         return entry
-
-    def entries(self, low: int, high: int, source: object) -> list[Entry]:
-        """Decode the entries of `[low, high)` that are in this block. Raises like `entry`."""
-        indexes = range(max(low, self.first_index), min(high, self.end))
-        encoded = self.encoded[indexes.start - self.first_index : indexes.stop - self.first_index]
-        with suppress(MalformedMessage):
-            entries = decode_entries(list(encoded))
-            if [entry.index for entry in entries] == list(indexes):
-                return entries
-        # An entry is corrupted. Decode them one by one, so that the error names its index.
-        return [self.entry(index, source) for index in indexes]
 
 
 def unpack_key(key: bytes, source: object) -> int:
@@ -181,38 +197,42 @@ def unpack_key(key: bytes, source: object) -> int:
     return index
 
 
+def block_items(entries: Sequence[Entry]) -> list[bytes]:
+    """Return the encoded entries, with an empty item for each further entry of a run."""
+    items = []
+    for entry in entries:
+        items.append(entry.encoded or encode_entry(entry))
+        items += [b""] * len(entry.more)
+    return items
+
+
 def pack_blocks(
-    first_index: int, encoded: Sequence[bytes], sizes: Sequence[int], previous_crc32: int
+    first_index: int, encoded: Sequence[bytes], previous_crc32: int
 ) -> list[tuple[bytes, bytes]]:
     """Split entries into blocks of limited size, and return the key and value of each block.
 
     Args:
         first_index: index of the first entry.
-        encoded: the encoded entries.
-        sizes: their sizes in bytes.
+        encoded: the result of `block_items`.
         previous_crc32: checksum of the block before the first entry.
     """
-    if sum(sizes) <= MAX_BLOCK_BYTES:
-        return [(pack_key(first_index), pack_block(first_index, encoded, sizes, previous_crc32))]
-    sums = list(accumulate(sizes))
+    sums = list(accumulate(map(len, encoded)))
     blocks = []
     start = 0
     while start < len(sums):
         before = sums[start - 1] if start else 0
-        end = max(bisect_right(sums, before + MAX_BLOCK_BYTES, start), start + 1)
-        block = pack_block(
-            first_index + start, encoded[start:end], sizes[start:end], previous_crc32
-        )
+        # The empty items of a run have the sum of its first one, so they stay in its block.
+        end = bisect_right(sums, max(before + MAX_BLOCK_BYTES, sums[start]), start)
+        block = pack_block(first_index + start, encoded[start:end], previous_crc32)
         blocks.append((pack_key(first_index + start), block))
         previous_crc32 = stored_crc32(block)
         start = end
     return blocks
 
 
-def pack_block(
-    first_index: int, encoded: Sequence[bytes], sizes: Sequence[int], previous_crc32: int
-) -> bytes:
+def pack_block(first_index: int, encoded: Sequence[bytes], previous_crc32: int) -> bytes:
     """Return the value of one block. The arguments are those of `pack_blocks`."""
+    sizes = [*map(len, encoded)]
     header = struct.pack(f"<II{len(sizes)}I", previous_crc32, len(sizes), *sizes)
     body = b"".join((header, *encoded))
     return _CRC.pack(zlib.crc32(body, zlib.crc32(pack_key(first_index)))) + body

@@ -50,6 +50,8 @@ from typing import BinaryIO, ClassVar, Final, Self, TypeVar
 from raftify.concurrency.files import reject_links
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
 from raftify.config import Config
+from raftify.core.entry_size import data_size
+from raftify.core.runs import count_entries
 from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, EntryType, RaftState, Snapshot
 from raftify.errors import StorageError, StorageFull
 from raftify.errors.arguments import user_path
@@ -115,6 +117,7 @@ class RecordStorage(StableStorage):
     transaction without losing the order in which transactions reach the disk.
     """
 
+    stores_runs = True
     #: True if plain appends go to the tail file, because a transaction needs two flushes.
     _uses_tail: ClassVar[bool] = False
     #: The number of blocks for each transaction of `_free_pages`, which deletes all compacted
@@ -157,7 +160,7 @@ class RecordStorage(StableStorage):
         cache = EntryCache(contents.state.last_index + 1)
         # The cache must keep all entries of the tail file, even if they exceed its limit.
         if tail.entries:
-            cache = cache.extended(tail.entries, map(len, encode_entries(tail.entries)), UNLIMITED)
+            cache = cache.extended(tail.entries, _sizes_of(tail.entries), UNLIMITED)
         #: None after `close`.
         self._view: _View | None = _View(directory.tail.state, cache, 0, contents.txn_id)
         if directory.tail.damaged_copies:
@@ -242,7 +245,7 @@ class RecordStorage(StableStorage):
             view.state.compacted_index < index <= view.state.last_index
             and index >= view.cache.first
         ):
-            return view.cache.entry(index).term
+            return view.cache.term(index)
         return self._retry_on_stale_view(lambda view: self._term_in(view, index))
 
     def entries(self, low: int, high: int, max_size_bytes: int | None = None) -> list[Entry]:
@@ -351,7 +354,7 @@ class RecordStorage(StableStorage):
         if check is None or not self._reserve_bytes:
             return False
         space = check()
-        size = sum(len(e.data) for e in batch.entries if e.entry_type is EntryType.NORMAL)
+        size = data_size([each for each in batch.entries if each.entry_type is EntryType.NORMAL])
         limit = space.max_log_bytes - space.reserve(self._reserve_bytes) // 2
         return space.max_log_bytes < UNLIMITED and (not size or space.log_bytes + size <= limit)
 
@@ -378,14 +381,13 @@ class RecordStorage(StableStorage):
         The cache must be able to keep all entries of the file, because reads never use the file.
         """
         tail = self._tail
-        encoded = encode_entries(change.entries)
-        sizes = [*map(len, encoded)]
-        count = len(tail.entries) + len(sizes)
+        sizes = _sizes_of(change.entries)
+        count = count_entries(tail.entries) + count_entries(change.entries)
         size_bytes = tail.size_bytes + sum(sizes)
         if not EntryCache.can_keep(count, size_bytes, self._cache_bytes):
             return False
         self._is_write_unfinished = True
-        if not tail.append(change, encoded, sizes, view.txn_id):
+        if not tail.append(change, sum(sizes), view.txn_id):
             return False
         cache = view.cache.extended(change.entries, sizes, self._cache_bytes)
         self._view = _View(change.state, cache, view.generation, view.txn_id)
@@ -597,9 +599,7 @@ class RecordStorage(StableStorage):
         with env.writing() as txn:
             if version != self._format_version:
                 records.put_version(env, txn, version)
-            sizes, checksums = entry_blocks.change_log(
-                env, txn, tail.merged(change), self._checksums
-            )
+            checksums = entry_blocks.change_log(env, txn, tail.merged(change), self._checksums)
             if has_garbage and garbage_blocks:
                 has_garbage = entry_blocks.delete_compacted(
                     env, txn, state, max_blocks=garbage_blocks
@@ -610,16 +610,12 @@ class RecordStorage(StableStorage):
         self._format_version = version
         self._has_garbage = has_garbage
         self._checksums = checksums
-        # `sizes` begins with the entries of the tail file, which are in the cache already.
-        self._publish(view, change, sizes[len(sizes) - len(change.entries) :])
+        self._publish(view, change)
         tail.on_stored(mark)
         self._is_write_unfinished = False
 
-    def _publish(self, view: _View, change: LogChange, sizes: Sequence[int]) -> None:
-        """Make the last committed transaction visible to readers.
-
-        `view` is the view before `change`, and `sizes` are the encoded sizes of `change.entries`.
-        """
+    def _publish(self, view: _View, change: LogChange) -> None:
+        """Make the last committed transaction visible to readers. `view` is the one before it."""
         cache, generation = view.cache, view.generation
         if change.discard_all:
             cache = EntryCache(change.state.compacted_index + 1)
@@ -628,7 +624,7 @@ class RecordStorage(StableStorage):
             cache = cache.without_from(change.discard_from)
             generation += 1
         if change.entries:
-            cache = cache.extended(change.entries, sizes, self._cache_bytes)
+            cache = cache.extended(change.entries, _sizes_of(change.entries), self._cache_bytes)
         view = _View(change.state, cache, generation, self._env.last_txn_id())
         with self._view_changed:
             self._view = view
@@ -657,11 +653,11 @@ class RecordStorage(StableStorage):
             return view.state.compacted_term
         view.state.check_range(index, index + 1)
         if index >= view.cache.first:
-            return view.cache.entry(index).term
+            return view.cache.term(index)
         generation, block = self._last_block
         if generation != view.generation or not block.first_index <= index < block.end:
             block = self._read_blocks(view, index, index + 1, 0)[0]
-        return block.entry(index, self._env.path).term
+        return block.term(index, self._env.path)
 
     def _entries_in(
         self, view: _View, low: int, high: int, max_size_bytes: int | None
@@ -674,7 +670,7 @@ class RecordStorage(StableStorage):
         limit = NO_LIMIT if max_size_bytes is None else max_size_bytes
         taken: list[Entry] = []
         size = 0
-        while (at := low + len(taken)) < high and (not taken or size < limit):
+        while (at := low + count_entries(taken)) < high and (not taken or size < limit):
             if at >= view.cache.first:
                 parts: Iterable[list[Entry]] = [view.cache.entries(at, high, max_size_bytes)]
             else:
@@ -682,7 +678,7 @@ class RecordStorage(StableStorage):
             for part in parts:
                 # Take the entries that fit into the limit. The first entry of the result is taken
                 # even if it is larger.
-                sums = list(accumulate(map(len, encode_entries(part)), initial=size))
+                sums = list(accumulate(_sizes_of(part), initial=size))
                 taken += part[: max(bisect_right(sums, limit) - 1, 0 if taken else 1)]
                 if (size := sums[-1]) > limit:
                     break
@@ -736,6 +732,10 @@ class RecordStorage(StableStorage):
                     f"{self._env.path} was modified by another program: stop that program and "
                     "restart the node"
                 )
+
+
+def _sizes_of(entries: Sequence[Entry]) -> list[int]:
+    return [*map(len, encode_entries(entries))]
 
 
 def _is_plain_append(before: LogState, change: LogChange) -> bool:

@@ -49,6 +49,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
+from raftify.core.runs import cut
 from raftify.errors import StorageCorrupted, StorageError
 from raftify.storage.backend import FULL_ERRORS, RECOVERY_HINT, TailFile, from_os_error, os_errors
 from raftify.storage.log_state import LogChange, LogState
@@ -208,23 +209,19 @@ class Tail:
         """Append no more. The next transaction records that the file is not needed."""
         self._key = b""
 
-    def append(
-        self, change: LogChange, encoded: Sequence[bytes], sizes: Sequence[int], txn_id: int
-    ) -> bool:
+    def append(self, change: LogChange, size_bytes: int, txn_id: int) -> bool:
         """Write and sync the entries of `change` as one tail record.
 
-        `encoded` are the encoded entries, and `sizes` their sizes in bytes. Returns False if the
-        entries need a transaction: no file is in use, they are too large, or the file or the disk
-        is full.
+        `size_bytes` is their encoded size. Returns False if the entries need a transaction: no file
+        is in use, they are too large, or the file or the disk is full.
 
         Raises:
             StorageError: the disk has failed. The record may be in the file or not.
         """
-        size_bytes = sum(sizes)
         first_index = change.entries[0].index
         if not (self._key and self.stored_mark.is_open) or size_bytes > self._max_record_bytes:
             return False
-        block = schema.pack_block(first_index, encoded, sizes, 0)
+        block = schema.pack_block(first_index, schema.block_items(change.entries), 0)
         commit = change.state.hard_state.commit
         data = _pack(self._key, _Record(self._number + 1, txn_id, commit, first_index, block))
         if len(data) > min(self._max_record_bytes, self._half - self._position):
@@ -250,15 +247,15 @@ class Tail:
         """Return the change of the database that stores the entries of the file, then `change`."""
         if not self.entries or change.discard_all:
             return change
-        count = len(self.entries)
+        if change.discard_from is None:
+            return LogChange(change.state, [*self.entries, *change.entries])
+        # `change` replaces all entries of the file, and also some in the database.
+        if change.discard_from < self.entries[0].index:
+            return change
         # The database does not have the entries of the file. So those that `change` replaces need
         # no deletion, and are only left out.
-        if change.discard_from is not None:
-            count = change.discard_from - self.entries[0].index
-        # `change` replaces all entries of the file, and also some in the database.
-        if count < 0:
-            return change
-        return LogChange(change.state, [*self.entries[:count], *change.entries])
+        kept = cut(self.entries, high=change.discard_from)
+        return LogChange(change.state, [*kept, *change.entries])
 
     def mark(self) -> schema.TailMark:
         """Return the mark that the next transaction must store."""

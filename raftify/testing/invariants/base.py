@@ -18,6 +18,7 @@ from typing import Any, ClassVar, NoReturn
 from raftify.core.quorum import JointConfig, MajorityConfig
 from raftify.core.raft_core import RaftCore
 from raftify.core.raft_log import RaftLog
+from raftify.core.runs import singles
 from raftify.core.tracker import Configuration
 from raftify.core.types import (
     ConfChangeTransition,
@@ -206,7 +207,7 @@ def _copy_log(node: NodeView, core: RaftCore, previous: LogCopy | None) -> LogCo
     """Return a copy of the log at the start of a process: its durable and unstable entries."""
     log = core.raft_log
     first, last = log.first_index(), log.last_index()
-    unstable, offset = log.unstable.entries, log.unstable.offset
+    unstable, offset = singles(log.unstable.entries), log.unstable.offset
     # The first snapshot of a new cluster may not be on the disk yet.
     before_term = node.disk.term(first - 1) or _term(log, first - 1)
     known = LogCopy(node.start_count, first, before_term=before_term)
@@ -261,7 +262,7 @@ def _first_changed(known: LogCopy, log: RaftLog, first: int, last: int) -> int:
 
     The search runs backwards from `last` to the first entry that is certainly unchanged.
     """
-    unstable, offset = log.unstable.entries, log.unstable.offset
+    unstable, offset = singles(log.unstable.entries), log.unstable.offset
     changed = last + 1
     for index in range(last, first - 1, -1):
         term = known.term(index)
@@ -288,7 +289,7 @@ def _term(log: RaftLog, index: int) -> int:
 def _entries(log: RaftLog, low: int, last: int) -> list[Entry | None]:
     entries: list[Entry | None] = []
     try:
-        entries.extend(log.slice(low, last + 1) if low <= last else [])
+        entries.extend(singles(log.slice(low, last + 1)) if low <= last else [])
     except RaftifyError:
         entries.clear()
     return entries + [None] * (last + 1 - low - len(entries))

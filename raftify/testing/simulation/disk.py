@@ -20,6 +20,7 @@ from random import Random
 from typing import cast
 
 from raftify.config import Config
+from raftify.core.runs import singles
 from raftify.core.types import HardState
 from raftify.errors import RaftifyError, StorageLocked
 from raftify.peers import Membership
@@ -520,7 +521,7 @@ class DurableLog:
         known = self._tail_blocks
         self._tail_blocks = {
             (key := (b.first_index, b.crc32)): known.get(key)
-            or [entry.term for entry in b.entries(0, b.end, TAIL_FILE)]
+            or [entry.term for entry in singles(b.entries(0, b.end, TAIL_FILE))]
             for b in tail.blocks
         }
         self._tail_terms = [*chain.from_iterable(self._tail_blocks.values())]
@@ -533,7 +534,7 @@ class DurableLog:
         first = schema.unpack_key(key, "the log")
         try:
             block = schema.unpack_block(first, value, "the log")
-            terms = [block.entry(index, "the log").term for index in range(first, block.end)]
+            terms = [entry.term for entry in singles(block.entries(first, block.end, "the log"))]
         except RaftifyError:
             terms = []
         if len(self._terms) > _MAX_CACHED_BLOCKS:

@@ -202,6 +202,8 @@ class Cluster:
             yield Move(node.id, Event("propose_conf_change", (scope.changes[number],)), "changes")
         if node.leads and (number := used.count("proposals")) < scope.proposals:
             yield Move(node.id, Event("propose", (f"write{number}",)), "proposals")
+        if node.leads and (number := used.count("runs")) < scope.runs:
+            yield Move(node.id, Event("propose_run", (f"run{number}",)), "runs")
         if node.leads and used.count("transfers") < scope.transfers:
             for target in {*scope.ids} - {node.id}:
                 yield Move(node.id, Event("transfer_leadership", (target,)), "transfers")

@@ -59,6 +59,8 @@ class Disk(NamedTuple):
     applied: int = 0
     #: The configuration at the index `applied`.
     members: Members = Members()
+    #: The indexes whose entry continues a run.
+    continued: frozenset[int] = frozenset()
 
     def row(self, index: int) -> Row:
         if index < self.offset:
@@ -85,8 +87,13 @@ class Disk(NamedTuple):
     def entries(self, low: int, high: int, max_size_bytes: int | None = None) -> list[Entry]:
         if low <= self.offset:
             raise Compacted(str(low))
-        rows = {index: self.row(index) for index in range(low, high)}
-        entries = [Entry(row.entry_type, row.term, index, row.data) for index, row in rows.items()]
+        entries: list[Entry] = []
+        for index in range(low, high):
+            row = self.row(index)
+            if entries and index in self.continued:
+                entries[-1].more += (row.data,)
+            else:
+                entries.append(Entry(row.entry_type, row.term, index, row.data))
         return limit_size(entries, max_size_bytes)
 
     def snapshot(self, request_index: int, to: int) -> Snapshot:
@@ -97,7 +104,7 @@ class Disk(NamedTuple):
         metadata = SnapshotMetadata(ConfState(*members), self.applied, self.term(self.applied))
         return Snapshot(b"", metadata)
 
-    def write(self, ready: Ready) -> Disk:
+    def write(self, ready: Ready, *, keeps_runs: bool = False) -> Disk:
         """Return the version that has the snapshot, the entries and the hard state of `ready`."""
         disk = self
         if not ready.snapshot.is_empty():
@@ -107,11 +114,19 @@ class Disk(NamedTuple):
                 log=(Row(metadata.term),),
                 applied=metadata.index,
                 members=Members.of(metadata.conf_state),
+                continued=frozenset(),
             )
         if ready.entries:
-            kept = disk.log[: ready.entries[0].index - disk.offset]
-            new = tuple(Row(entry.term, entry.entry_type, entry.data) for entry in ready.entries)
-            disk = disk._replace(log=kept + new)
+            first = ready.entries[0].index
+            log = [*disk.log[: first - disk.offset]]
+            continued = {index for index in disk.continued if index < first}
+            for entry in ready.entries:
+                log += [
+                    Row(entry.term, entry.entry_type, data) for data in (entry.data, *entry.more)
+                ]
+                if keeps_runs:
+                    continued.update(range(entry.index + 1, entry.index + 1 + len(entry.more)))
+            disk = disk._replace(log=tuple(log), continued=frozenset(continued))
         if ready.hs is not None:
             disk = disk._replace(hard_state=(ready.hs.term, ready.hs.vote, ready.hs.commit))
         return disk

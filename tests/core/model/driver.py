@@ -131,6 +131,9 @@ class Driver:
     def propose(self, text: str) -> None:
         self.raw.propose(b"", text.encode())
 
+    def propose_run(self, text: str) -> None:
+        self.raw.propose_batch([Entry(data=f"{text}a".encode(), more=(f"{text}b".encode(),))])
+
     def propose_conf_change(self, text: str) -> None:
         self.raw.propose_conf_change(b"", parse_change(text))
 
@@ -182,7 +185,7 @@ class Driver:
         before = self.visible
         self._sent += ready.messages
         self.answers |= {(read.request_ctx[0], read.index) for read in ready.read_states}
-        self._show(before.write(ready))
+        self._show(before.write(ready, keeps_runs=self.id in self.scope.keep_runs))
         if not ready.snapshot.is_empty():
             self.to_apply = []
         self.to_apply += ready.committed_entries
@@ -229,7 +232,7 @@ class Driver:
                 change = decode_conf_change_v2(entry.data)
                 with suppress(ConfChangeRejected):
                     members = Members.of(self.raw.apply_conf_change(change))
-            self._show(self.visible._replace(applied=entry.index, members=members))
+            self._show(self.visible._replace(applied=entry.end - 1, members=members))
         self.to_apply = []
 
     def _show(self, disk: Disk) -> None:

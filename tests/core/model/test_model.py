@@ -25,6 +25,9 @@ SMALL = [
     "write/leader-of-3-leaves",
     "failover",
     "suspicions",
+    "runs/snapshot",
+    "runs/election",
+    "runs/crash",
 ]
 #: These scopes take too long, or do not end. Each finds a fault of scripts/mutation/faults.
 LARGE = [
@@ -37,6 +40,7 @@ LARGE = [
     "disks",
     "reads",
     "manual",
+    "runs/conflict",
 ]
 #: A limit in states gives the same result on each machine. A small scope stays far below it.
 MAX_STATES = 15_000

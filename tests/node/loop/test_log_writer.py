@@ -42,6 +42,8 @@ class GatedWorker:
 class Disk:
     """Records the batches that were written."""
 
+    stores_runs = False
+
     def __init__(self) -> None:
         self.written: list[WriteBatch] = []
         self.full = False
@@ -55,6 +57,18 @@ class Disk:
 def make() -> tuple[LogWriter, Disk, GatedWorker, list[int]]:
     disk, worker, reported = Disk(), GatedWorker(), list[int]()
     return LogWriter(disk, worker, reported.append, Latencies()), disk, worker, reported  # type: ignore[arg-type]  # only write is used
+
+
+@pytest.mark.parametrize("stores_runs", [False, True])
+async def test_a_storage_gets_runs_only_if_it_stores_them(stores_runs):
+    writer, disk, worker, _ = make()
+    disk.stores_runs = stores_runs
+    worker.gate.release()
+    writer.submit(1, WriteBatch(entries=[Entry(term=1, index=1, data=b"a", more=(b"b",))]))
+    writer.finish()
+    await writer.run()
+    stored = [(entry.data, entry.more) for entry in disk.written[0].entries]
+    assert stored == ([(b"a", (b"b",))] if stores_runs else [(b"a", ()), (b"b", ())])
 
 
 async def test_batches_queued_during_a_write_are_merged() -> None:

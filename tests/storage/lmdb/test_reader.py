@@ -90,10 +90,10 @@ def test_every_corrupted_block_is_reported_once(tmp_path: Path) -> None:
 def test_missing_and_misplaced_blocks_are_detected(tmp_path: Path) -> None:
     make_store(tmp_path).close()
     encoded = [encode_entry(entry) for entry in make_entries(92, 102)]
-    block = schema.pack_block(92, encoded, list(map(len, encoded)), 0)
+    block = schema.pack_block(92, encoded, 0)
     put_raw(tmp_path, schema.LOG_DB, schema.pack_key(72), block)
     put_raw(tmp_path, schema.LOG_DB, schema.pack_key(122), None)
-    block = schema.pack_block(125, encoded, list(map(len, encoded)), 0)
+    block = schema.pack_block(125, encoded, 0)
     put_raw(tmp_path, schema.LOG_DB, schema.pack_key(125), block)
     with LogReader.open(tmp_path) as reader:
         found = [str(damage) for damage in reader.verify()]

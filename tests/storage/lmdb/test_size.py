@@ -56,7 +56,7 @@ def test_large_log_opens_fast(tmp_path: Path) -> None:
     storage.close()
     # Only the last block is read when the log is opened, so all blocks can be copies of it.
     encoded = encode_entry(Entry(EntryType.NORMAL, 1, 1_000_001, b"x" * 100))
-    block = schema.pack_block(1_000_001, [encoded], [len(encoded)], 0)
+    block = schema.pack_block(1_000_001, [encoded], 0)
     keys = map(schema.pack_key, range(2, 1_000_002))
     append_raw(tmp_path, schema.LOG_DB, ((key, block) for key in keys))
     before = get_raw(tmp_path, schema.META_DB, schema.STATE_KEY)
@@ -100,8 +100,7 @@ def test_size_of_blocks_is_limited(tmp_path: Path) -> None:
     storage.write(WriteBatch(entries=make_entries(700, 800, term=2)))
     assert storage.entries(2, 800) == [*entries[:698], *make_entries(700, 800, term=2)]
     storage.close()
-    sizes = [len(encode_entry(entry)) for entry in entries]
-    blocks = schema.pack_blocks(2, [encode_entry(entry) for entry in entries], sizes, 7)
+    blocks = schema.pack_blocks(2, [encode_entry(entry) for entry in entries], 7)
     assert len(blocks) == 5
     unpacked = [schema.unpack_block(schema.unpack_key(key, ""), value, "") for key, value in blocks]
     assert [block.previous_crc32 for block in unpacked] == [

@@ -43,6 +43,7 @@ from tests.robustness.simulation.calls.checks import AppliedLog, check_effects, 
 from tests.robustness.simulation.calls.ledgers import Ledger, SqliteLedger
 from tests.robustness.simulation.calls.milestones import counting_runs
 from tests.support.inspection import inside
+from tests.support.runs import dividing_runs
 from tests.support.simulation import reset_connections, stop_all
 
 Cluster = SimulatedCluster[Any]
@@ -105,6 +106,8 @@ class Variant:
                 stack.enter_context(limits)
             if self.long_undos:
                 stack.enter_context(patch.object(Durations, "expected_undo", 0.5))
+            if self.small_messages:
+                stack.enter_context(dividing_runs(2))
             if self.short_runs:
                 stack.enter_context(patch.object(ordered_calls, "MAX_BYTES", 500))
             yield

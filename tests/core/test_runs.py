@@ -1,0 +1,60 @@
+"""A run is the same log as its single entries, wherever it is divided."""
+
+from itertools import combinations_with_replacement
+
+import pytest
+
+from raftify.core import Entry, EntryType, Message, MessageType
+from raftify.core.runs import count_entries, cut, singles, term_at
+from raftify.core.unstable import Unstable
+from raftify.core.validate import validate_message
+from raftify.errors import MalformedMessage
+
+RUNS = [
+    Entry(term=1, index=3, data=b"a", context=b"tag", more=(b"b", b"c", b"d")),
+    Entry(term=2, index=7),
+    Entry(term=2, index=8, data=b"e", more=(b"f",)),
+]
+SINGLES = [
+    Entry(term=1, index=3, data=b"a", context=b"tag"),
+    Entry(term=1, index=4, data=b"b"),
+    Entry(term=1, index=5, data=b"c"),
+    Entry(term=1, index=6, data=b"d"),
+    Entry(term=2, index=7),
+    Entry(term=2, index=8, data=b"e"),
+    Entry(term=2, index=9, data=b"f"),
+]
+
+
+def test_each_proposal_has_its_own_index():
+    assert singles(RUNS) == SINGLES
+    assert count_entries(RUNS) == len(SINGLES)
+    assert [term_at(RUNS, each.index) for each in SINGLES] == [each.term for each in SINGLES]
+
+
+def test_each_part_of_the_runs_is_that_part_of_the_log():
+    for low, high in combinations_with_replacement(range(1, 12), 2):
+        assert singles(cut(RUNS, low, high)) == [e for e in SINGLES if low <= e.index < high]
+
+
+def test_a_conflict_and_a_write_can_end_inside_an_unstable_run():
+    unstable = Unstable(3)
+    unstable.truncate_and_append(RUNS)
+    unstable.truncate_and_append([Entry(term=3, index=6)])
+    unstable.stable_entries(4, 1)
+    assert unstable.entries == [SINGLES[2], Entry(term=3, index=6)]
+    assert (unstable.offset, unstable.end) == (5, 7)
+
+
+@pytest.mark.parametrize(
+    "entries",
+    [
+        [Entry(term=1, index=3, data=b"a", more=(b"b",)), Entry(term=1, index=4)],
+        [Entry(term=1, index=3, data=b"a", more=(b"",))],
+        [Entry(EntryType.CONF_CHANGE_V2, term=1, index=3, more=(b"b",))],
+    ],
+    ids=["overlap", "empty proposal", "membership change"],
+)
+def test_an_invalid_run_is_refused(entries):
+    with pytest.raises(MalformedMessage):
+        validate_message(Message(MessageType.APPEND, term=1, log_term=1, index=2, entries=entries))
