@@ -2,9 +2,9 @@
 
 The parts are:
 
-  fast      `raft.propose` beside other Raft libraries, also on a follower, and `raft.read`
-  alone     a library that would disturb the others in the part fast
-  slow      `raft.propose` with 1 ms added to each flush
+  writes    `raft.propose` beside other Raft libraries, also with 1 ms added to each flush, and
+            on a follower; and `raft.read`
+  alone     a library that would disturb the others in the part writes
   busy      `raft.propose` with 1 ms of other work in each iteration of the event loops
   web       `raft.propose` in the handler of a web server, with one write in each request
   clients   `RaftServiceClient.propose` beside etcd with its clients
@@ -15,6 +15,7 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from benchmarks.driver import RESULTS
@@ -35,16 +36,15 @@ def parts_with(libraries: Sequence[System], checkout: Path | None = None) -> Par
         return {each.title: each for each in (*systems, *others)}
 
     clients = rows(catalog.SERVICE, catalog.ETCD_WITH_PYTHON, catalog.ETCD_WITH_GO)
+    slow = [replace(each, has_slow_disk=True) for each in libraries if not each.skips_slow_disk]
     return {
-        "fast": [
+        "writes": [
             Load(report.WRITE, "write", rows(*(s for s in libraries if not s.runs_alone))),
+            Load(report.SLOW_WRITE, "write", rows(*slow)),
             Load(report.FOLLOWER_WRITE, "write", rows(catalog.TYPED), is_on_follower=True),
             Load(report.READ, "read", rows(catalog.COUNTER)),
         ],
         "alone": [Load(report.WRITE, "write", rows(*(s for s in libraries if s.runs_alone)))],
-        "slow": [
-            Load(report.SLOW_WRITE, "write", rows(*(s for s in libraries if not s.skips_slow_disk)))
-        ],
         "busy": [Load(report.BUSY_WRITE, "write", rows(catalog.BUSY))],
         "web": [Load(report.WEB_WRITE, "write", rows(catalog.WEB))],
         "clients": [Load(report.CLIENT_WRITE, "write", clients)],
@@ -72,7 +72,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--publish", action="store_true", help="write the results into the pages")
     add(
         "--systems", nargs="+", choices=list(LIBRARIES), default=list(LIBRARIES),
-        help="measure only these libraries in the parts fast, alone and slow",
+        help="measure only these libraries in the parts writes and alone",
     )  # fmt: skip
     add(
         "--checkout", type=absolute, metavar="DIR",

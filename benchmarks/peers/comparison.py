@@ -39,7 +39,7 @@ class Load:
     is_on_follower: bool = False
 
 
-#: The loads of each part, by its name. Only the systems of the first load are started.
+#: The loads of each part, by its name. They share their rounds.
 Parts = Mapping[str, list[Load]]
 #: The loads of a part, and the programs of its systems.
 Comparison = tuple[list[Load], dict[System, Program]]
@@ -61,7 +61,7 @@ async def compare(
             if system.client or system.is_own_client:
                 source = await cluster.start_client(*system.client)
             running[system] = cluster, source
-        for number, load, in_flight in product(range(arguments.rounds), loads, IN_FLIGHT):
+        for number, in_flight, load in product(range(arguments.rounds), IN_FLIGHT, loads):
             rows = deque(load.rows.items())
             rows.rotate(number)  # so that the position in a round favors no system
             for row, system in rows:
@@ -82,16 +82,15 @@ def prepare(parts: Parts, arguments: argparse.Namespace, results: PagesReport) -
     comparisons = []
     for part in arguments.only:
         loads = parts[part]
-        prefix: list[str] = []
         programs = {}
-        with _skipping(f"the part {part}", results):
-            if part == "slow":
-                prefix = slow_disk(arguments.build_dir, _DELAY_MICROSECONDS)
-                results.settings[report.SLOW_FLUSH] = flush_ms(arguments.results, prefix)
-            for system in loads[0].rows.values():
-                with _skipping(system.title, results):
-                    program = catalog.program_of(system, arguments.build_dir)
-                    programs[system] = replace(program, command=(*prefix, *program.command))
+        for system in dict.fromkeys(each for load in loads for each in load.rows.values()):
+            with _skipping(system.title, results):
+                program = catalog.program_of(system, arguments.build_dir)
+                if system.has_slow_disk:
+                    prefix = slow_disk(arguments.build_dir, _DELAY_MICROSECONDS)
+                    results.settings[report.SLOW_FLUSH] = flush_ms(arguments.results, prefix)
+                    program = replace(program, command=(*prefix, *program.command))
+                programs[system] = program
         comparisons.append((loads, programs))
     return comparisons
 

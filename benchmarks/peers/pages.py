@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks import charts, markdown
 from benchmarks.driver import P50, RATE
 from benchmarks.load import IN_FLIGHT
-from benchmarks.peers.report import CLIENT_WRITE, SLOW_WRITE, WRITE, Report, format_number
+from benchmarks.peers.report import CLIENT_WRITE, SLOW_WRITE, WRITE, Report
 from benchmarks.systems import catalog
 from benchmarks.systems.catalog import LIBRARIES, System
 
@@ -45,23 +45,31 @@ class PagesReport(Report):
         blocks = super().blocks()
         return blocks | {"all_rates": blocks["rates"], "rates": self._selection()}
 
-    def _best(self, load: str, name: str) -> dict[str, dict[int, float]]:
-        """Return the selected lines of a load. Each value is that of the fastest variant."""
-        rates, values = self.medians(load, RATE), self.medians(load, name)
-        lines: dict[str, dict[int, float]] = {}
+    def _fastest(self, load: str) -> dict[str, dict[int, str]]:
+        """Return the selected lines of a load. Each cell has the title of the fastest variant."""
+        rates = self.medians(load, RATE)
+        lines: dict[str, dict[int, str]] = {}
         for title, systems in _SELECTION[load].items():
             for in_flight in IN_FLIGHT:
                 found = [each.title for each in systems if in_flight in rates.get(each.title, ())]
                 if found:
                     _, best = max((rates[each][in_flight], each) for each in found)
-                    lines.setdefault(title, {})[in_flight] = values[best][in_flight]
+                    lines.setdefault(title, {})[in_flight] = best
         return lines
+
+    def _best(self, load: str, name: str) -> dict[str, dict[int, float]]:
+        """Return the medians of the value `name` for the cells of `_fastest`."""
+        values = self.medians(load, name)
+        return {
+            title: {in_flight: values[system][in_flight] for in_flight, system in line.items()}
+            for title, line in self._fastest(load).items()
+        }
 
     def _selection(self) -> str:
         lines = [["Per second", "With", *(f"{in_flight:,} in flight" for in_flight in IN_FLIGHT)]]
         for load in _SELECTION:
-            for position, (title, rates) in enumerate(self._best(load, RATE).items()):
-                cells = [format_number(rates[each]) if each in rates else "" for each in IN_FLIGHT]
+            for position, (title, line) in enumerate(self._fastest(load).items()):
+                cells = [self.rate_text(load, line.get(each, ""), each) for each in IN_FLIGHT]
                 lines.append(["" if position else load, title, *cells])
         return markdown.table(lines, text_columns=2)
 

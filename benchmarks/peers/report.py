@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 from typing import Any, Self
 
 from benchmarks import markdown
@@ -77,6 +77,18 @@ class Report:
             for system, line in found.items()
         }
 
+    def rate_text(self, load: str, system: str, in_flight: int) -> str:
+        """Return the median rate with its spread: half the distance between the quartiles."""
+        rates = [
+            sample.values[RATE]
+            for sample in self.samples
+            if (sample.load, sample.system, sample.in_flight) == (load, system, in_flight)
+        ]
+        if len(rates) <= 1:
+            return "".join(map(format_number, rates))
+        low, middle, high = quantiles(rates, method="inclusive")
+        return f"{format_number(middle)} ±{(high - low) / 2 / middle:.0%}"
+
     def _table(self, corner: str, loads: Sequence[str], *names: str) -> str:
         """Return a table with the medians of the values `names`, or "" without samples."""
         columns = sorted({sample.in_flight for sample in self.samples if sample.load in loads})
@@ -87,6 +99,8 @@ class Report:
             medians = [self.medians(load, name) for name in names]
             for position, system in enumerate(medians[0]):
                 cells = [_cell([each[system] for each in medians], column) for column in columns]
+                if names == (RATE,):
+                    cells = [self.rate_text(load, system, column) for column in columns]
                 lines.append(["" if position else load, system, *cells])
         return markdown.table(lines, text_columns=2)
 
@@ -100,7 +114,8 @@ class Report:
         )
         if SLOW_FLUSH in settings:
             text += f", and {settings[SLOW_FLUSH]:.2f} ms on the slow disk"
-        return textwrap.fill(text + ".", 100)
+        text += ". The number after ± is half the distance between the quartiles of the rounds."
+        return textwrap.fill(text, 100)
 
 
 def _cell(lines: Sequence[Mapping[int, float]], in_flight: int) -> str:

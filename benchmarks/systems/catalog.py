@@ -30,6 +30,7 @@ class System:
         folder: the folder with the Go or Rust source code. `program_of` then sets the command.
         package: an optional Python package that the program needs.
         round_factor: a factor for the seconds of a round, because a round needs several requests.
+        has_slow_disk: each of its flushes gets a delay.
         skips_slow_disk: it is not measured on the slow disk, which keeps the run short.
         runs_alone: its idle nodes need so much CPU time that they would slow the other systems.
     """
@@ -43,6 +44,7 @@ class System:
     package: str = ""
     max_in_flight: int = IN_FLIGHT[-1]
     round_factor: int = 1
+    has_slow_disk: bool = False
     skips_slow_disk: bool = False
     runs_alone: bool = False
 

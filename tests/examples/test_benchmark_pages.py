@@ -11,9 +11,10 @@ from benchmarks import markdown
 from benchmarks.downtime import events
 from benchmarks.downtime.report import Report as DowntimeReport
 from benchmarks.driver import FOLLOWER_CPU, LEADER_CPU, P50, P99, RATE
+from benchmarks.peers.__main__ import parts_with
 from benchmarks.peers.machine import describe_machine
 from benchmarks.peers.pages import PagesReport
-from benchmarks.peers.report import FLUSH, WRITE, Sample
+from benchmarks.peers.report import FLUSH, SLOW_WRITE, WRITE, Sample
 from benchmarks.systems.catalog import LIBRARIES, TYPED, System
 from tests.support.programs import names_in
 
@@ -31,9 +32,9 @@ def report_of(samples: list[Sample]) -> PagesReport:
 
 def test_the_pages_get_the_medians_of_a_run_without_objections(tmp_path: Path) -> None:
     pages = [Path(shutil.copy(path, tmp_path)) for path in (markdown.README, markdown.MANUAL_PAGE)]
-    results = report_of(rounds(TYPED, 1, 900_000, 1, 200_000))
+    results = report_of(rounds(TYPED, 1, 260_000, 180_000, 200_000))
     results.objections.append("the machine was busy")
-    row = f"| {WRITE} | {TYPED.title} | 200,000 |"
+    row = f"| {WRITE} | {TYPED.title} | 200,000 ±10% |"
     with pytest.raises(SystemExit):
         results.publish(pages, tmp_path)
     assert not any(row in page.read_text(encoding="utf-8") for page in pages)
@@ -44,6 +45,12 @@ def test_the_pages_get_the_medians_of_a_run_without_objections(tmp_path: Path) -
     results.publish(pages, tmp_path)
     assert [page.read_text(encoding="utf-8").count(row) for page in pages] == [1, 1]
     assert {"rates.svg", "latency.svg"} <= set(names_in(tmp_path))
+
+
+def test_both_disks_share_their_rounds():
+    (loads,) = [each for each in parts_with([TYPED]).values() if len(each) > 1]
+    disks = {load.title: load.rows.get(TYPED.title) for load in loads}
+    assert (disks[WRITE].has_slow_disk, disks[SLOW_WRITE].has_slow_disk) == (False, True)
 
 
 def test_the_readme_has_the_better_rate_of_a_peer_in_each_cell() -> None:
