@@ -40,15 +40,20 @@ def entry_wire_size(entry: Entry) -> int:
 
 def data_size(entries: Sequence[Entry]) -> int:
     """Return the bytes of the data in `entries`, including that of runs."""
-    return sum([len(entry.data) + sum(map(len, entry.more)) for entry in entries])
+    size = 0
+    for entry in entries:
+        size += len(entry.data) + sum(map(len, entry.more))
+    return size
 
 
 def approximate_size(entries: Sequence[Entry]) -> int:
     """Return raft-rs's estimate in bytes: data and context, and 12 bytes per entry."""
-    others = [
-        len(entry.context) + APPROXIMATE_OVERHEAD_BYTES * (1 + len(entry.more)) for entry in entries
-    ]
-    return data_size(entries) + sum(others)
+    size = 0
+    for entry in entries:
+        size += len(entry.data) + len(entry.context) + APPROXIMATE_OVERHEAD_BYTES
+        if entry.more:
+            size += sum(map(len, entry.more)) + APPROXIMATE_OVERHEAD_BYTES * len(entry.more)
+    return size
 
 
 def fits(approximate_bytes: int, count: int, max_size_bytes: int | None) -> bool:

@@ -263,7 +263,7 @@ class RaftLog:
             return None
         conflict = self.find_conflict(entries)
         if conflict:
-            self.append(cut(entries, conflict))
+            self.append(cut(entries, conflict) if conflict > index + 1 else entries)
             # The storage may still have the old entries from here on.
             self.persisted = min(self.persisted, conflict - 1)
         last_new_index = index + count_entries(entries)

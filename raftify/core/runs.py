@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 from operator import attrgetter
 from typing import Final
 
@@ -29,12 +30,15 @@ _INDEX: Final = attrgetter("index")
 
 def count_entries(entries: Sequence[Entry]) -> int:
     """Return the number of indexes that `entries` have."""
-    return entries[-1].end - entries[0].index if entries else 0
+    if not entries:
+        return 0
+    last = entries[-1]
+    return last.index + len(last.more) + 1 - entries[0].index
 
 
 def are_consecutive(entries: Sequence[Entry]) -> bool:
     """Return True if each item begins at the index after the previous one."""
-    return [entry.index for entry in entries[1:]] == [entry.end for entry in entries[:-1]]
+    return len(entries) <= 1 or all(a.end == b.index for a, b in pairwise(entries))
 
 
 def position_of(entries: Sequence[Entry], index: int) -> int:
@@ -44,12 +48,20 @@ def position_of(entries: Sequence[Entry], index: int) -> int:
 
 def term_at(entries: Sequence[Entry], index: int) -> int:
     """Return the term at `index`, which `entries` must have."""
+    if entries[0].term == entries[-1].term:  # optimized: the usual case needs no search
+        return entries[0].term
     return entries[position_of(entries, index)].term
 
 
 def cut(entries: Sequence[Entry], low: int = 0, high: int = NO_LIMIT) -> list[Entry]:
     """Return the part of `entries` that is in `[low, high)`, as a new list."""
-    if not entries or max(low, entries[0].index) >= min(high, entries[-1].end):
+    if not entries or high <= low:
+        return []
+    first = entries[0].index
+    end = entries[-1].end
+    if low <= first and end <= high:
+        return list(entries)
+    if high <= first or end <= low:
         return []
     part = list(entries[max(position_of(entries, low), 0) : position_of(entries, high - 1) + 1])
     if part[0].index < low:

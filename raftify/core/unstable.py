@@ -11,25 +11,21 @@ from raftify.errors import InvariantViolation
 class Unstable:
     """Entries, and possibly a snapshot, that are not written or are being written.
 
-    `entries` begin at the index `offset`. That can be lower than the last index of the storage.
-    Then the next write replaces the stored entries from there on.
+    `entries` have the indexes `[offset, end)`. `offset` can be lower than the last index of the
+    storage. Then the next write replaces the stored entries from there on.
 
     Invariants: indexes are consecutive. The snapshot's index is lower than `offset`. `entries_size`
     is the `approximate_size` of `entries` in bytes.
     """
 
-    __slots__ = ("entries", "entries_size", "offset", "snapshot")
+    __slots__ = ("end", "entries", "entries_size", "offset", "snapshot")
 
     def __init__(self, offset: int) -> None:
         self.snapshot: Snapshot | None = None
         self.entries: list[Entry] = []
         self.entries_size = 0
         self.offset = offset
-
-    @property
-    def end(self) -> int:
-        """The index after the last entry, or `offset` if there is none."""
-        return self.entries[-1].end if self.entries else self.offset
+        self.end = offset
 
     def maybe_term(self, index: int) -> int | None:
         """Return the term at `index`, or None if it is unknown here."""
@@ -48,7 +44,7 @@ class Unstable:
         """
         if index < self.offset or self.maybe_term(index) != term:
             return
-        self._set_entries(cut(self.entries, index + 1))
+        self._set_entries(cut(self.entries, index + 1) if index + 1 < self.end else [])
         self.offset = index + 1
 
     def stable_snap(self, index: int) -> None:
@@ -59,7 +55,7 @@ class Unstable:
     def restore(self, snapshot: Snapshot) -> None:
         """Remove all entries, and start the log after `snapshot`."""
         self._set_entries([])
-        self.offset = snapshot.metadata.index + 1
+        self.offset = self.end = snapshot.metadata.index + 1
         self.snapshot = snapshot
 
     def truncate_and_append(self, entries: list[Entry]) -> None:
@@ -75,6 +71,7 @@ class Unstable:
         self.offset = min(self.offset, after)
         self.entries.extend(entries)
         self.entries_size += approximate_size(entries)
+        self.end = entries[-1].end
 
     def slice(self, low: int, high: int) -> list[Entry]:
         """Return the entries in `[low, high)`. All of them must be unstable."""
@@ -87,4 +84,4 @@ class Unstable:
 
     def _set_entries(self, entries: list[Entry]) -> None:
         self.entries = entries
-        self.entries_size = approximate_size(entries)
+        self.entries_size = approximate_size(entries) if entries else 0

@@ -29,7 +29,6 @@ class EntryQueue:
 
     def __init__(self) -> None:
         self._batches: deque[list[Entry]] = deque()
-        self._count = 0
 
     def offer(self, entries: list[Entry], first_indexes: tuple[int, ...]) -> None:
         """Add `entries`, unless the queue is full, or they would leave a gap in it.
@@ -40,30 +39,25 @@ class EntryQueue:
         first = entries[0].index
         batches = self._batches
         follows = batches[-1][-1].end == first if batches else first in first_indexes
-        has_room = len(batches) < _MAX_QUEUED_BATCHES
-        if follows and has_room and self._count + count_entries(entries) <= _MAX_QUEUED_ENTRIES:
+        total = entries[-1].end - (batches[0][0].index if batches else first)
+        if follows and len(batches) < _MAX_QUEUED_BATCHES and total <= _MAX_QUEUED_ENTRIES:
             batches.append(entries)
-            self._count += count_entries(entries)
 
     def put_back(self, entries: list[Entry]) -> None:
         """Return entries that were taken, but not applied."""
         self._batches.appendleft(entries)
-        self._count += count_entries(entries)
 
     def clear(self) -> None:
         self._batches.clear()
-        self._count = 0
 
     def take(self, low: int, target: int) -> list[Entry] | None:
         """Return the entries that start at `low`, or None. Some can be beyond `target`."""
         batches = self._batches
         while batches:
             entries = batches.popleft()
-            self._count -= count_entries(entries)
             if entries[0].index != low:
                 continue
             while batches and _may_join(entries, batches[0], target):
-                self._count -= count_entries(batches[0])
                 entries = entries + batches.popleft()
             return entries
         return None

@@ -65,18 +65,20 @@ def payloads_of(entries: list[Entry]) -> list[bytes | None]:
     return payloads
 
 
-def up_to_command(entries: list[Entry]) -> tuple[int, StateCommand | None]:
+def up_to_command(entries: list[Entry], limit: int) -> tuple[int, StateCommand | None]:
     """Return the size of a batch that ends with its first command, and that command.
 
-    `SetRelease` is a separate batch.
+    The size is at most `limit`. `SetRelease` is a separate batch.
     """
     for entry in entries:
+        position = entry.index - entries[0].index
+        if position >= limit:
+            break
         if command := state_command(entry):
-            position = entry.index - entries[0].index
             if isinstance(command, SetRelease) and position:
                 return position, None
             return position + 1, command
-    return count_entries(entries), None
+    return limit, None
 
 
 def stamps_in(entries: list[Entry]) -> list[tuple[int, Stamp]]:
@@ -98,4 +100,6 @@ def stamps_in(entries: list[Entry]) -> list[tuple[int, Stamp]]:
 def count_first_term(entries: Sequence[Entry]) -> int:
     """Return how many of the entries have the term of the first one."""
     term = entries[0].term
-    return count_entries([entry for entry in entries if entry.term == term])
+    if entries[-1].term != term:
+        entries = [entry for entry in entries if entry.term == term]
+    return count_entries(entries)

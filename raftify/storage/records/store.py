@@ -240,7 +240,7 @@ class RecordStorage(StableStorage):
         return (self._view or self._current()).state.last_index
 
     def term(self, index: int) -> int:
-        view = self._current()
+        view = self._view or self._current()
         if (
             view.state.compacted_index < index <= view.state.last_index
             and index >= view.cache.first
