@@ -13,8 +13,8 @@ from tests.core.network import entries
 
 def unstable(offset: int, *terms: int, snapshot: tuple[int, int] | None = None) -> Unstable:
     result = Unstable(offset)
-    result.entries = entries(*[(offset + i, term) for i, term in enumerate(terms)], data=b"xyz")
-    result.entries_size = approximate_size(result.entries)
+    if terms:
+        result.truncate_and_append(entries(*enumerate(terms, offset), data=b"xyz"))
     if snapshot is not None:
         result.snapshot = Snapshot(metadata=SnapshotMetadata(index=snapshot[0], term=snapshot[1]))
     return result
