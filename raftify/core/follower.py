@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from raftify.core.raft_core import RaftCore
 from raftify.core.raft_log import RaftLog
-from raftify.core.runs import cut, singles
+from raftify.core.runs import cut
 from raftify.core.snapshot import (
     handle_snapshot,
     send_request_snapshot,
@@ -101,9 +101,11 @@ def _compare_committed(log: RaftLog, message: Message) -> int:
     """
     log.check_committed(message.index, message.log_term)
     last = message.index
-    for entry in singles(cut(message.entries, high=log.committed + 1)):
+    for entry in cut(message.entries, high=log.committed + 1):
         log.check_committed(entry.index, entry.term)
-        last = entry.index
+        last = entry.end - 1
+        if entry.more:  # terms never decrease, so the two ends of a run decide
+            log.check_committed(last, entry.term)
     return last
 
 

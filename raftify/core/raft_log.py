@@ -202,9 +202,12 @@ class RaftLog:
         The log either has an entry of another term at this index, or ends before it.
         """
         for entry in entries:
-            for index in range(entry.index, entry.end):
-                if not self.match_term(index, entry.term):
-                    return index
+            if not self.match_term(entry.index, entry.term):
+                return entry.index
+            # Terms never decrease, so the two ends of a run decide. A term can cost a disk read.
+            if entry.more and not self.match_term(entry.end - 1, entry.term):
+                indexes = range(entry.index + 1, entry.end)
+                return next(i for i in indexes if not self.match_term(i, entry.term))
         return 0
 
     def find_conflict_by_term(self, index: int, term: int) -> tuple[int, int | None]:

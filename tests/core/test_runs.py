@@ -1,6 +1,7 @@
 """A run is the same log as its single entries, wherever it is divided."""
 
 from itertools import combinations_with_replacement
+from unittest.mock import patch
 
 import pytest
 
@@ -8,7 +9,9 @@ from raftify.core import Entry, EntryType, Message, MessageType
 from raftify.core.runs import count_entries, cut, singles, term_at
 from raftify.core.unstable import Unstable
 from raftify.core.validate import validate_message
-from raftify.errors import MalformedMessage
+from raftify.errors import CommittedLogConflict, MalformedMessage
+from tests.core.network import storage_with_log, take_messages
+from tests.support.core.raw_nodes import new_raw_node
 
 RUNS = [
     Entry(term=1, index=3, data=b"a", context=b"tag", more=(b"b", b"c", b"d")),
@@ -58,3 +61,27 @@ def test_a_conflict_and_a_write_can_end_inside_an_unstable_run():
 def test_an_invalid_run_is_refused(entries):
     with pytest.raises(MalformedMessage):
         validate_message(Message(MessageType.APPEND, term=1, log_term=1, index=2, entries=entries))
+
+
+def append_of_run(count):
+    run = Entry(term=1, index=2, data=b"a", more=(b"b",) * (count - 1))
+    return Message(MessageType.APPEND, from_=2, term=3, log_term=1, index=1, entries=[run])
+
+
+@pytest.mark.parametrize("commit", [1, 100, 201])
+def test_a_repeated_run_needs_few_terms_from_the_storage(commit):
+    """After a restart, each term costs the decoding of a whole run, on the event loop."""
+    storage = storage_with_log((1, 2, 3), [1] * 201, commit=commit)
+    raw = new_raw_node(storage)
+    with patch.object(type(storage), "term", autospec=True, side_effect=type(storage).term) as term:
+        raw.step(append_of_run(200))
+    assert term.call_count < 20
+    assert take_messages(raw)[0].index == (commit if commit > 1 else 201)
+
+
+def test_a_conflict_inside_a_repeated_run_is_found():
+    terms = [1, 1, 1, 2, 2]
+    log = new_raw_node(storage_with_log((1, 2, 3), terms, commit=1)).raft.raft_log
+    assert log.find_conflict(append_of_run(4).entries) == 4
+    with pytest.raises(CommittedLogConflict):
+        new_raw_node(storage_with_log((1, 2, 3), terms, commit=5)).step(append_of_run(4))
