@@ -147,6 +147,7 @@ check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=rollout SEEDS=200
 	$(MAKE) sim KIND=failures SEEDS=200
 	$(MAKE) sim KIND=calls SEEDS=100
+	$(MAKE) sim KIND=overload SEEDS=50
 	$(MAKE) sim KIND=time SEEDS=200
 	$(MAKE) sim KIND=full SEEDS=100
 	$(MAKE) sim KIND=network SEEDS=50

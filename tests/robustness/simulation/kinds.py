@@ -16,6 +16,7 @@ KINDS = {
     "rollout": "tests.robustness.simulation.rollout_run",
     "failures": "tests.robustness.simulation.failures_run",
     "calls": "tests.robustness.simulation.calls.run",
+    "overload": "tests.robustness.simulation.overload.run",
     "time": "tests.robustness.simulation.time_run",
 }
 

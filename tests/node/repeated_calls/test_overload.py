@@ -1,0 +1,206 @@
+"""Excess load waits at its caller or is refused, and the cluster keeps its goodput."""
+
+import asyncio
+
+import pytest
+
+from raftify import DeadlineExceeded, Overloaded
+from raftify.errors import ProposalDropped
+from raftify.errors.reasons import ErrorReason
+from raftify.node.loop.proposals import RequestQueue
+from raftify.node.shared.capacity import Capacity
+from raftify.testing.simulation import simulate
+from tests.robustness.simulation.overload.traffic import SlowLedger, Traffic, longest
+from tests.support.simulation import FEW_HEARTBEATS, simulated
+
+TIMEOUT = 4
+#: The entries of `SlowLedger` in a second.
+CAPACITY = 10
+slow_cluster = simulated(machine=SlowLedger, invariants=False, raft_config=FEW_HEARTBEATS)
+
+
+async def overload(cluster, places, factor, seconds=14):
+    """Return the traffic, the goodput of the last 6 s, and the records of a modest client."""
+    traffic = Traffic(cluster, TIMEOUT)
+    modest = await traffic.new_caller()
+    callers = [await traffic.new_caller(place) for place in places]
+    end = cluster.now + seconds
+    own = await traffic.beside(traffic.steady(callers, factor * CAPACITY, seconds), modest)
+    await traffic.check_effects()
+    return traffic, traffic.results_between(end - 6, end) / 6 / CAPACITY, own
+
+
+async def check_one_greedy_caller(cluster, place, factor):
+    traffic, goodput, modest = await overload(cluster, [place], factor)
+    assert goodput >= 0.9
+    assert traffic.errors().keys() == {Overloaded}
+    assert all(each.has_result for each in modest)
+    assert longest(modest) < 2  # the first 16 entries enter the log before their speed is known
+    assert longest(modest[2:]) < 1.2
+    # The refusals come early, so that a program can react.
+    assert longest(each for each in traffic.records[-50:] if not each.has_result) < TIMEOUT * 0.7
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("place", "factor"), [("client", 2), ("leader", 10), ("follower", 10), ("relay", 10)]
+)
+@slow_cluster
+async def test_a_modest_client_gets_through_beside_a_greedy_caller(cluster, place, factor):
+    await check_one_greedy_caller(cluster, place, factor)
+
+
+@pytest.mark.slow
+def test_a_custom_transport_keeps_its_goodput():
+    async def scenario(cluster):
+        await cluster.start(3, first_leader=1)
+        await check_one_greedy_caller(cluster, "client", 10)
+
+    simulate(scenario, machine=SlowLedger, seed=1, custom_transport=True)
+
+
+@pytest.mark.slow
+@slow_cluster
+async def test_many_greedy_callers_share_the_capacity(cluster):
+    _, goodput, modest = await overload(cluster, ["client"] * 5, 5)
+    assert goodput >= 0.9
+    assert longest(modest[-5:]) < 1.2
+
+
+@pytest.mark.slow
+@slow_cluster
+async def test_more_callers_than_places_in_the_log_keep_the_goodput(cluster):
+    traffic, goodput, _ = await overload(cluster, ["client"] * 60, 3)
+    assert goodput >= 0.9
+    assert traffic.errors().keys() <= {Overloaded, ProposalDropped}
+
+
+@pytest.mark.slow
+@simulated(
+    machine=SlowLedger.with_(apply_seconds=1.5), invariants=False, raft_config=FEW_HEARTBEATS
+)
+async def test_a_modest_client_gets_through_if_each_entry_takes_seconds(cluster):
+    traffic = Traffic(cluster)
+    modest, greedy = [await traffic.new_caller() for _ in range(2)]
+    for _ in range(3):  # the leader learns the speed
+        await traffic.call(greedy)
+    own = await traffic.beside(traffic.steady([greedy], rate=3, seconds=60), modest, pause=2)
+    assert all(each.has_result for each in own)
+
+
+@pytest.mark.slow
+@slow_cluster
+async def test_a_short_timeout_does_not_make_its_caller_refuse_other_calls(cluster):
+    traffic = Traffic(cluster, timeout=0.05)
+    client = await traffic.new_caller()
+    short = asyncio.create_task(traffic.call(client))
+    await asyncio.sleep(0.01)
+    traffic.timeout = None
+    await asyncio.gather(short, traffic.burst(client, 75))
+    assert traffic.errors() == {DeadlineExceeded: 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event", ["none", "stall", "failover"])
+@slow_cluster
+async def test_a_burst_that_fits_into_its_timeout_is_not_refused(cluster, event):
+    traffic = Traffic(cluster)
+    client = await traffic.new_caller()
+    calls = [traffic.call(client, "stall")] if event == "stall" else []
+    burst = asyncio.gather(*calls, traffic.burst(client, 75 if event == "none" else 45))
+    if event == "failover":
+        await asyncio.sleep(1)
+        cluster.network.isolate((await cluster.leader()).name)
+    await burst
+    assert not traffic.errors()
+    await traffic.check_effects()
+
+
+@pytest.mark.slow
+@slow_cluster
+async def test_a_batch_above_the_capacity_has_no_hole(cluster):
+    traffic = Traffic(cluster)
+    records = await traffic.call_many(await traffic.new_caller(), ["good"] * 600)
+    accepted = sum(each.has_result for each in records)
+    assert 80 < accepted < 100
+    assert all(isinstance(each.outcome, Overloaded) for each in records[accepted:])
+    await traffic.check_effects()
+
+
+@simulated(machine=SlowLedger, size=2, invariants=False)
+async def test_a_call_behind_unanswered_ones_does_not_blame_the_load(cluster):
+    traffic = Traffic(cluster, timeout=0.3)
+    client = await traffic.new_caller()
+    await asyncio.gather(traffic.call(client, "stall"), traffic.burst(client, 19))
+    assert traffic.errors() == {DeadlineExceeded: 16, ProposalDropped: 4}
+
+
+def test_a_call_behind_a_slow_one_on_a_custom_transport_does_not_blame_the_leader():
+    async def scenario(cluster):
+        await cluster.start(2, first_leader=1)
+        traffic = Traffic(cluster)
+        client = await traffic.new_caller()
+        slow = asyncio.create_task(traffic.call(client, "stall"))
+        await asyncio.sleep(0.1)
+        traffic.timeout = 0.3
+        await asyncio.gather(slow, traffic.call(client))
+        assert traffic.errors() == {ProposalDropped: 1}
+
+    machine = SlowLedger.with_(stall_seconds=0.5)
+    simulate(scenario, machine=machine, seed=1, custom_transport=True)
+
+
+@simulated(machine=SlowLedger, size=2, invariants=False)
+async def test_a_refused_part_of_a_batch_ends_its_waiting_rest(cluster, monkeypatch):
+    traffic = Traffic(cluster)
+    client = await traffic.new_caller()
+
+    def refuse_once(queue, run, now, backlog):
+        monkeypatch.undo()
+        run.set_exception(Overloaded("too late")._with_reason(ErrorReason.CALL_LATE))
+
+    monkeypatch.setattr(RequestQueue, "_refuse_if_late", refuse_once)
+    await traffic.call_many(client, ["good"] * 20)
+    assert traffic.errors() == {Overloaded: 20}
+
+
+@simulated(machine=SlowLedger.with_(apply_seconds=0), size=2, invariants=False)
+async def test_a_cancelled_call_leaves_the_wait_for_the_window(cluster):
+    traffic = Traffic(cluster)
+    client = await traffic.new_caller()
+    calls = [asyncio.create_task(traffic.call(client)) for _ in range(20)]
+    await asyncio.sleep(0.00001)
+    calls[18].cancel()
+    await asyncio.wait(calls)
+    rows = (await cluster.leader()).machine.rows
+    assert rows == [each.text for each in traffic.records if each.number != 18]
+
+
+def capacity_after(*batches):
+    capacity = Capacity()
+    for count, seconds in batches:
+        capacity.on_applied(count, seconds)
+    return capacity.entries
+
+
+def test_the_capacity_is_the_work_of_half_a_second():
+    assert capacity_after(*[(1, 0.05)] * 5) == 10
+
+
+def test_one_stall_does_not_lower_the_capacity():
+    assert capacity_after(*[(1, 0.05)] * 5, (1, 3)) == 10
+
+
+def test_the_capacity_grows_only_with_the_applied_entries():
+    assert capacity_after((4, 0), (20, 0)) == 40
+
+
+def test_batches_with_a_high_fixed_cost_can_grow():
+    assert capacity_after((1, 2), (2, 2), (4, 2)) > 4
+
+
+def test_the_checks_of_the_leader_lower_the_capacity():
+    capacity = Capacity()
+    capacity.on_checked(0.1)
+    capacity.on_applied(1, 0)
+    assert capacity.entries == 5
