@@ -7,7 +7,15 @@ from typing import cast
 from raftify.core.apply_conf_change import post_conf_change
 from raftify.core.progress import ProgressState
 from raftify.core.raft_core import RaftCore
-from raftify.core.types import INVALID_ID, INVALID_INDEX, Message, MessageType, Role, Snapshot
+from raftify.core.types import (
+    INVALID_ID,
+    INVALID_INDEX,
+    ConfState,
+    Message,
+    MessageType,
+    Role,
+    Snapshot,
+)
 from raftify.errors import ConfChangeRejected, Rejected
 
 
@@ -74,8 +82,9 @@ def handle_snapshot(core: RaftCore, message: Message) -> None:
 def restore(core: RaftCore, snapshot: Snapshot) -> bool:
     """Replace the log and the configuration by `snapshot`.
 
-    Returns False, and keeps the log, if it already has the content of the snapshot or if this node
-    is not a member of the snapshot's configuration.
+    Returns False, and keeps the log, if it already has the content of the snapshot or if the
+    snapshot would remove this node from its configuration. A node that is not a member yet restores
+    a snapshot from before its addition. It cannot campaign until it has applied that addition.
 
     Raises:
         CommittedLogConflict: the snapshot contradicts committed entries of this node.
@@ -91,8 +100,7 @@ def restore(core: RaftCore, snapshot: Snapshot) -> bool:
         core.become_follower(core.term + 1, INVALID_ID)
         return False
     conf_state = metadata.conf_state
-    members = (*conf_state.voters, *conf_state.learners, *conf_state.voters_outgoing)
-    if core.id not in members:
+    if core.id in core.tracker.progress and not _is_member(core.id, conf_state):
         return False
     # Compare with the current log: after a change of the leader, it can have more entries than at
     # the time of the request.
@@ -108,10 +116,14 @@ def restore(core: RaftCore, snapshot: Snapshot) -> bool:
     log.restore(snapshot)
     core.restore_conf_state(conf_state, log.last_index())
     post_conf_change(core)
-    own = core.tracker.progress[core.id]
-    own.maybe_update(own.next_idx - 1)
+    if (own := core.tracker.get(core.id)) is not None:
+        own.maybe_update(own.next_idx - 1)
     core.pending_request_snapshot = INVALID_INDEX
     return True
+
+
+def _is_member(node_id: int, conf_state: ConfState) -> bool:
+    return node_id in (*conf_state.voters, *conf_state.learners, *conf_state.voters_outgoing)
 
 
 def bootstrap(core: RaftCore, snapshot: Snapshot) -> None:
@@ -124,7 +136,7 @@ def bootstrap(core: RaftCore, snapshot: Snapshot) -> None:
     check_is_new(core)
     if core.term < snapshot.metadata.term:
         core.become_follower(snapshot.metadata.term, INVALID_ID)
-    if not restore(core, snapshot):
+    if not (_is_member(core.id, snapshot.metadata.conf_state) and restore(core, snapshot)):
         raise ConfChangeRejected(
             f"cannot bootstrap node {core.id}: it is not a member of the initial configuration"
         )

@@ -51,7 +51,8 @@ class Storage(Protocol):
     def snapshot(self, request_index: int, to: int) -> Snapshot:
         """Return a snapshot for node `to` that covers at least `request_index`.
 
-        The membership of the snapshot must include `to`.
+        The snapshot can be from before the addition of `to`. That node then learns of its addition
+        from the following entries.
 
         Raises:
             SnapshotTemporarilyUnavailable: there is no such snapshot yet. The core retries later.

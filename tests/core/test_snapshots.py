@@ -119,7 +119,7 @@ def test_an_empty_snapshot_from_the_storage_raises() -> None:
 
 
 def test_the_membership_of_a_snapshot_includes_the_receiver() -> None:
-    """etcd#13760, raft-rs#472: a new node cannot use a snapshot of an older membership."""
+    """etcd#13760, raft-rs#472: the storage of these tests waits for the new membership."""
     storage = initial_storage([1, 2])
     with pytest.raises(SnapshotTemporarilyUnavailable, match="node 3"):
         storage.snapshot(0, 3)
@@ -254,6 +254,16 @@ def test_a_snapshot_without_the_node_as_a_member_is_ignored() -> None:
     raw = new_raw_node(initial_storage(VOTERS))
     raw.step(Message(MessageType.SNAPSHOT, from_=2, term=1, snapshot=snapshot(9, 1, (2, 3))))
     assert (raw.snap(), raw.raft.raft_log.committed) == (None, 1)
+
+
+def test_a_new_node_restores_snapshots_from_before_its_addition() -> None:
+    """The second one is from a later leader, which has compacted more of its log."""
+    raw = new_raw_node(MemoryStorage())
+    for index in (5, 9):
+        older = snapshot(index, 1, (2, 3))
+        raw.step(Message(MessageType.SNAPSHOT, from_=2, term=1, snapshot=older))
+        assert (raw.snap(), raw.raft.raft_log.committed) == (older, index)
+        assert not raw.raft.promotable
 
 
 @pytest.mark.parametrize(

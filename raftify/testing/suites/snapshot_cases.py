@@ -46,7 +46,7 @@ class LocalSnapshotCases(Cases):
     def test_unusable_snapshot_is_not_returned(
         self, storage: StableStorage, request_index: int, to: int
     ) -> None:
-        """It is too old, or its membership lacks the follower, which would reject it."""
+        """It is too old, or its membership lacks the follower."""
         storage.write(WriteBatch(entries=make_entries(2, 20), hard_state=HardState(1, 1, 15)))
         storage.save_snapshot(make_snapshot(storage, 12))
         with pytest.raises(SnapshotTemporarilyUnavailable):

@@ -98,8 +98,8 @@ class Disk(NamedTuple):
 
     def snapshot(self, request_index: int, to: int) -> Snapshot:
         members = self.members
-        is_member = to in members.voters + members.learners + members.voters_outgoing
-        if self.applied < request_index or not is_member:
+        # The snapshot can be from before the addition of `to`, as for a voter of a node.
+        if self.applied < request_index:
             raise SnapshotTemporarilyUnavailable("the state machine is too far behind")
         metadata = SnapshotMetadata(ConfState(*members), self.applied, self.term(self.applied))
         return Snapshot(b"", metadata)

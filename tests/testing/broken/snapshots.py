@@ -209,7 +209,7 @@ class KeepsCommitIndexBelowTheSnapshot(ReopenableStorage):
 
 
 class ReturnsSnapshotsToNonMembers(ReopenableStorage):
-    """Returns a snapshot whose membership lacks the follower, which then rejects it."""
+    """Returns a snapshot whose membership lacks the follower."""
 
     caught_by = "test_unusable_snapshot_is_not_returned"
 
