@@ -313,7 +313,7 @@ class NodeEvents:
     # -- from the core and its loop ---------------------------------------------------------
 
     def on_snapshot_missing(self, index: int, _to: int) -> None:
-        # A follower refuses a snapshot whose configuration does not contain it. So the snapshot
+        # A learner gets no snapshot whose configuration does not contain it. So the snapshot
         # must be at least as new as the membership that contains the follower.
         membership = self._parts.context.state.membership
         self._parts.snapshots.manager.request_for_follower(max(index, membership.index))
