@@ -84,7 +84,7 @@ async def test_a_modest_client_gets_through_if_each_entry_takes_seconds(cluster)
     modest, greedy = [await traffic.new_caller() for _ in range(2)]
     for _ in range(3):  # the leader learns the speed
         await traffic.call(greedy)
-    own = await traffic.beside(traffic.steady([greedy], rate=3, seconds=60), modest, pause=0.1)
+    own = await traffic.beside(traffic.steady([greedy], rate=3, seconds=60), modest)
     assert all(each.has_result for each in own)
 
 

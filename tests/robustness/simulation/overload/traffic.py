@@ -118,12 +118,12 @@ class Traffic:
                 group.create_task(self.call(random.choice(callers), kind))
                 await asyncio.sleep(1 / rate)
 
-    async def beside(self, work, modest, pause=0.5):
+    async def beside(self, work, modest):
         """Await `work`. Meanwhile `modest` makes one call at a time. Return its records."""
         first = len(self.records)
         working = asyncio.ensure_future(work)
         while not working.done():
-            await asyncio.sleep(pause)
+            await asyncio.sleep(0.5)
             await self.call(modest)
         await working
         return [each for each in self.records[first:] if each.caller == modest]
