@@ -271,6 +271,8 @@ class NodeEvents:
         parts.loop.requests.on_applied(entries, results)
         if state.is_leader:
             parts.loop.broadcaster.on_applied()
+            if state.condition.approvals.must_resume(state.conf_applied_index):
+                parts.context.queue.wake()  # for `FailedEntries.decide`
         parts.snapshots.manager.on_applied(entries)
         state.notify()
 

@@ -14,6 +14,13 @@ Example: node 1 leads term 3, commits entry 7, and is cut off. Entry 7 fails on 
 of term 4. Node 2 waits, because term 3 is open. Node 1 returns, and reports that term 3 is closed.
 If it reports `approved=6`, node 2 rejects the entry. With `approved=7`, the entry counts.
 
+A rejection that *waits* closes the terms for the entries between its failed entry and itself. The
+earlier terms were closed when it was written. And its own leader applies none of these entries
+until a further entry of its term is committed. So only the terms after the rejection can be open.
+
+Example: entry 10 of term 3 rejects entry 7. All machines lose their power during the undo. Entry 11
+has term 4, and entry 8 fails there. That leader needs no report, because term 3 ends at entry 10.
+
 Invariants:
 
 - A leader applies an entry that is not approved only after it has processed a committed entry of
@@ -123,6 +130,8 @@ class Approvals:
         self._closed_terms: set[int] = set()
         #: The last committed entry that `on_progress` has reported.
         self._processed = 0
+        #: The entries between the last rejection that waits and its failed entry.
+        self._held = range(0)
 
     @property
     def limit(self) -> int:
@@ -135,6 +144,11 @@ class Approvals:
         """True if this process leads, and knows the rejections of all earlier leaders."""
         return self._is_leader
 
+    def must_resume(self, last_index: int) -> bool:
+        """Return True if this leader has skipped a rejected entry, and needs a further entry."""
+        is_waiting = self._is_leader and last_index == self._held.stop
+        return is_waiting and self.approved >= self._held.start - 1
+
     def report(self, busy_until: int = 0) -> Report:
         """Return the knowledge for other processes. The running batch ends at `busy_until`."""
         if not self._closed_terms or busy_until > self.approved:
@@ -143,7 +157,8 @@ class Approvals:
 
     def open_terms(self, index: int, term_at: Callable[[int], int]) -> list[int]:
         """Return the other terms whose leader may have applied the unapproved entry at `index`."""
-        indexes = range(index, self._processed + 1)
+        first = self._held.stop + 1 if index in self._held else index
+        indexes = range(first, self._processed + 1)
         terms: list[int] = []
         position = 0
         while position < len(indexes):
@@ -194,7 +209,8 @@ class Approvals:
             self.led_term = term
             self._closed_terms.discard(term)  # a crash can have lost an earlier election
         if is_leader:
-            self._leader_limit = processed
+            is_waiting = processed == self._held.stop
+            self._leader_limit = self._held.start - 1 if is_waiting else processed
         if self._next_offer <= processed:
             usable = self.offered if self.offered <= processed else self._next_offer
             self._follower_limit = max(usable, self._follower_limit)
@@ -214,8 +230,15 @@ class Approvals:
         """Record that the state machine has raised for an entry that the log has not rejected."""
         self._move(index, Event.FAILED_APPROVED if was_approved else Event.FAILED)
 
-    def on_rejected(self, index: int) -> None:
-        """Record that a rejection of the entry at `index` is committed."""
+    def on_rejected(self, index: int, waits_at: int = 0) -> None:
+        """Record that a rejection of the entry at `index` is committed.
+
+        Args:
+            waits_at: the index of the rejection if it waits, or else 0.
+        """
+        if waits_at:
+            self._held = range(index + 1, waits_at)
+            self._leader_limit = min(index, self._leader_limit)
         if index in self.failures:
             self._move(index, Event.DECIDED)
 
