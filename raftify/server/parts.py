@@ -32,9 +32,10 @@ from raftify.config.config import initial_peers_of
 from raftify.core.config import RaftConfig
 from raftify.core.types import Entry, Message, Snapshot
 from raftify.entries.typed import EntryClasses
-from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError, StateMachineError
+from raftify.errors import ConfigError, OutcomeUnknown, RaftifyError
 from raftify.health.lost_leader import LostLeaderCheck
 from raftify.health.parts import HealthParts
+from raftify.node.apply.applier import Failure
 from raftify.node.apply.causes import find_delay
 from raftify.node.apply.parts import ApplyParts
 from raftify.node.leader.calls import LeaderClient
@@ -296,8 +297,8 @@ class NodeEvents:
         parts.clock.on_applied(parts.apply.runner.stamps.last)
         parts.waits.on_changed()
 
-    def on_failed(self, entry: Entry, error: StateMachineError, *, was_approved: bool) -> None:
-        self._parts.apply.failed_entries.on_failed(entry, error, was_approved=was_approved)
+    def on_failed(self, failure: Failure) -> None:
+        self._parts.apply.failed_entries.on_failed(failure)
 
     async def on_command(self, index: int, command: CompareStates | LeaderDigest) -> None:
         await self._parts.apply.digests.apply(index, command)

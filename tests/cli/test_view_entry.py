@@ -84,6 +84,12 @@ def change_entry(change: ConfChangeV2) -> Entry:
             {"command": "reject_failed", "failed_index": 7, "cause": "KeyError"},
         ),
         (
+            Entry(context=encode_command(RejectFailed(7, "a", True, (9,), ((8, "b"),)))),
+            "internal",
+            "entry 7 has no effect, because a. It also skips the proposals among 2 later entries",
+            {"command": "reject_failed", "failed_index": 7, "cause": "a", "also_skipped": [8, 9]},
+        ),
+        (
             Entry(
                 EntryType.CONF_CHANGE,
                 data=encode_conf_change(ConfChange(change_type=REMOVE, node_id=3)),

@@ -18,7 +18,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from itertools import takewhile
@@ -80,6 +80,8 @@ class RejectedEntry(NamedTuple):
     entry_index: int
     rejection_index: int
     result: bytes
+    #: The results of the later entries that the same rejection skips, by their index.
+    later: Mapping[int, bytes]
 
 
 class StateCondition:
@@ -167,6 +169,28 @@ class StateCondition:
         """Return the rejected entries up to `index` whose rejection comes after `index`."""
         later = self.rejected_after(index) if self.rejected else ()
         return [each.entry_index for each in later if each.entry_index <= index]
+
+    def skipped_result(self, index: int) -> bytes | None:
+        """Return the result of the proposal at `index` if a rejection skips it."""
+        if rejected := self.rejected.get(index):
+            return rejected.result
+        results = (each.later.get(index) for each in self.rejected_after(index))
+        return next(filter(None, results), None)
+
+    def remove_skipped(self, first: int, payloads: list[bytes | None]) -> dict[int, bytes]:
+        """Replace each skipped proposal by None. Return the results of these, by their index.
+
+        Args:
+            payloads: the data of the entries from the index `first` on.
+        """
+        results: dict[int, bytes] = {}
+        if self.rejected and any(self.rejected_after(first)):
+            for index, payload in enumerate(payloads, first):
+                # A `SessionEntry` stays, because the stored sessions must see it.
+                if type(payload) is bytes and (result := self.skipped_result(index)):
+                    payloads[index - first] = None
+                    results[index] = result
+        return results
 
     def last_whole(self, index: int) -> int:
         """Return the highest index up to `index` that has no open rejections."""

@@ -189,3 +189,25 @@ def test_a_leader_closes_a_term_in_which_it_has_applied_nothing():
     assert (approvals.limit, approvals.report().closed_terms) == (0, ())
     approvals.on_progress(4, 5, is_leader=False)
     assert approvals.report().closed_terms == (3,)
+
+
+def test_a_leader_applies_no_held_entry_before_a_further_entry() -> None:
+    approvals = Approvals()
+    approvals.on_progress(3, 9, is_leader=True)
+    approvals.on_rejected(7, waits_at=10)
+    approvals.on_progress(3, 10, is_leader=True)
+    assert approvals.limit == 7
+    assert not approvals.must_resume(10)
+    approvals.on_applied(7, 3)
+    assert approvals.must_resume(10)
+    assert not approvals.must_resume(11)
+    approvals.on_progress(3, 11, is_leader=True)
+    assert approvals.limit == 11
+
+
+@pytest.mark.parametrize(("waits_at", "terms"), [(10, []), (0, [3])], ids=["waits", "format 2"])
+def test_only_a_rejection_that_waits_closes_its_term(waits_at: int, terms: list[int]) -> None:
+    approvals = Approvals()
+    approvals.on_rejected(7, waits_at)
+    approvals.on_progress(4, 11, is_leader=True)
+    assert approvals.open_terms(8, lambda index: 3 if index <= 10 else 4) == terms

@@ -262,7 +262,7 @@ class CallsRun:
         for node in cluster.nodes.values():
             if not node.running:
                 raise CheckFailed(f"{node} has ended with {node.failure!r}") from node.failure
-            check_effects(callers.records, terms, node.machine.rows())
+            check_effects(callers.records, terms, node.machine.rows(), self.log.discarded)
         # An undo also makes the remembered results void.
         is_forgetful = self.variant.tiny_limits or self.variant.failing_entries
         check_errors(
