@@ -25,7 +25,8 @@ Invariants:
 - No entry after an unapproved one is approved. So a leader that may reject the failed entry may
   also discard the later ones.
 - A trial and a look-ahead stay between a rejected entry and its committed rejection. So if a state
-  machine stores their effects in its own files, the next start undoes that state.
+  machine stores their effects in its own files, the next start undoes that state. It also takes no
+  approval from it.
 """
 
 from __future__ import annotations
@@ -65,22 +66,22 @@ class Series:
         self._storage = storage
         self._runner = runner
         #: The index of the first rejection of the last series. It is the end of the backlog.
-        self._end = 0
+        self.end = 0
         #: The times of this process's first failure and first trial in that backlog.
         self._start = inf
         self._first_trial = inf
 
     def on_failed(self, index: int) -> None:
         """Begin a new series if the failed entry is in another backlog."""
-        if index > self._end and (rejected := self._condition.open_rejections(index)):
-            self._end = min(self._condition.rejected[each].rejection_index for each in rejected)
+        if index > self.end and (rejected := self._condition.open_rejections(index)):
+            self.end = min(self._condition.rejected[each].rejection_index for each in rejected)
             self._start = _now()
             self._first_trial = inf
 
     def is_long(self, index: int, undo_seconds: float = 0.0) -> bool:
         """Return True if the entry is in a long series, and this node could reject it at once."""
         approvals = self._condition.approvals
-        if not (approvals.approved < index < self._end and approvals.is_deciding):
+        if not (approvals.approved < index < self.end and approvals.is_deciding):
             return False
         is_short = _now() + undo_seconds < self._start + _SHORT_SECONDS
         if is_short or not self._condition.open_rejections(index):
@@ -91,7 +92,7 @@ class Series:
         """Return the later entries that are discarded with a failed one, which needs an undo."""
         if not self.is_long(index, self._runner.durations.expected_undo):
             return ()
-        backlog = range(index + 1, self._end)[:_MAX_DISCARDED]
+        backlog = range(index + 1, self.end)[:_MAX_DISCARDED]
         self._first_trial = min(_now(), self._first_trial)
         if _now() > self._first_trial + _LONG_SECONDS:
             return backlog
