@@ -124,6 +124,43 @@ async def test_a_trial_that_hangs_is_cancelled_and_not_repeated(cluster):
     assert calls.errors("bad") == {ApplyFailed: 2, EntryDiscarded: 98}
 
 
+class StoredRows(Rows):
+    """The test copies its rows and its index to the next process, as if they were in a file."""
+
+    apply_seconds = 0.01
+    stored_index = 0
+
+    def applied_index(self):
+        return self.stored_index
+
+    async def apply(self, data):
+        result = await super().apply(data)
+        self.stored_index = self.entry_index
+        return result
+
+    async def restore(self, data):
+        await super().restore(data)
+        self.stored_index = self.entry_index
+
+
+@simulated(1, machine=StoredRows)
+async def test_a_start_undoes_a_trial_that_the_state_machine_has_stored(cluster):
+    calls = Calls(cluster)
+    (node,) = cluster.running()
+    killed = node.machine
+    writing = asyncio.create_task(calls.propose(cluster.client(), ["bad", "bad"] + ["good"] * 9))
+    await cluster.until(lambda: "half" in killed.table[:-3])
+    node.crash(power_lost=False)
+    restarted = StoredRows()
+    restarted.table = list(killed.table)
+    restarted.stored_index = killed.stored_index
+    cluster.make_machine = lambda: restarted
+    node.start()
+    await writing
+    assert calls.errors("bad") == {ApplyFailed: 2}
+    assert restarted.table == [entry for entry in calls.outcomes if entry.startswith("good")]
+
+
 class Locking(AbstractStateMachine):
     """After its second failure, `apply` blocks its thread until `unlocked` is set."""
 
@@ -251,8 +288,22 @@ async def test_the_rejection_of_a_look_ahead_does_not_wait(cluster):
     assert {state_command(entry).waits for entry in entries} == {False}
 
 
+@simulated(1, machine=SqlRows)
+async def test_a_kill_during_a_look_ahead_needs_no_operator(cluster):
+    calls, writing = await begin_long_atomic_series(cluster)
+    node = await leader_that_is_ahead(cluster)
+    node.crash(power_lost=False)
+    node.start()
+    await writing
+    assert calls.errors("bad") == {ApplyFailed: 100}
+    # As after each kill, the results up to the stored index are lost.
+    assert calls.errors("good").keys() == {ResultLost}
+    assert node.machine.rows() == [entry for entry in calls.outcomes if entry.startswith("good")]
+    await calls.assert_exact()
+
+
 @pytest.mark.parametrize("fault", ["isolation", "kill", "transfer"])
-@simulated(machine=SqlRows)
+@simulated(machine=SqlRows, state_check_interval=0)  # a comparison would end the batch
 async def test_a_look_ahead_is_undone_if_its_rejection_is_lost(cluster, fault, monkeypatch):
     """The next leader has a correction, so entries count that have failed on the first one."""
     calls, writing = await begin_long_atomic_series(cluster)
@@ -270,10 +321,13 @@ async def test_a_look_ahead_is_undone_if_its_rejection_is_lost(cluster, fault, m
 
     monkeypatch.setattr(SqlRows, "before_apply", lose_the_rejection)
     await leader_that_is_ahead(cluster)
+    # This stored index tells the next process that the state needs an undo.
+    first = rejections(leader)[0]
+    assert first.entry_index < leader.machine.applied_index() < first.rejection_index
     # After the transfer, the next leader rejects the same entry, but no other one.
     monkeypatch.setattr(SqlRows, "corrected_from", failed_index(leader) + (fault == "transfer"))
     if fault == "kill":
-        leader.crash()
+        leader.crash(power_lost=False)
         leader.start()
     await writing
     cluster.heal()
@@ -340,7 +394,7 @@ async def test_one_reject_is_sufficient(cluster, is_atomic, monkeypatch):
     await calls.assert_exact()
 
 
-@simulated(machine=rows_with(restore_seconds=0))
+@simulated(1, machine=rows_with(restore_seconds=0))
 async def test_the_entries_behind_a_rejection_do_not_wait_for_a_tick(cluster):
     leader = await cluster.leader()
     start = cluster.now
