@@ -135,6 +135,29 @@ async def test_a_call_behind_unanswered_ones_does_not_blame_the_load(cluster):
     assert traffic.errors() == {DeadlineExceeded: 16, ProposalDropped: 4}
 
 
+@simulated(machine=SlowLedger, size=2, invariants=False)
+async def test_a_few_entries_before_a_late_call_are_no_overload(cluster):
+    traffic = Traffic(cluster)
+    client = await traffic.new_caller()
+    await traffic.burst(client, 5)
+    earlier = asyncio.create_task(traffic.burst(client, 2))
+    await asyncio.sleep(0.01)
+    traffic.timeout = 0.35
+    await asyncio.gather(earlier, traffic.call(client))
+    assert not traffic.errors()
+
+
+@simulated(machine=SlowLedger, size=2, invariants=False)
+async def test_a_call_that_waits_for_an_undo_does_not_blame_the_load(cluster):
+    traffic = Traffic(cluster)
+    bad = asyncio.create_task(traffic.call(await traffic.new_caller(), "bad"))
+    own = await traffic.new_caller("leader")
+    await asyncio.sleep(0.05)
+    traffic.timeout = 0.2
+    await asyncio.gather(bad, traffic.call(own))
+    assert traffic.errors() == {ProposalDropped: 1}
+
+
 def test_a_call_behind_a_slow_one_on_a_custom_transport_does_not_blame_the_leader():
     async def scenario(cluster):
         await cluster.start(2, first_leader=1)

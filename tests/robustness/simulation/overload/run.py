@@ -66,8 +66,8 @@ class OverloadRun:
         for _ in range(2):
             await self._fault(cluster, "power of the leader", "power of all")
         await calls
-        if Overloaded in traffic.errors():
-            raise CheckFailed(f"a modest load was refused: {traffic.errors()}")
+        if refused := [each for each in traffic.records if isinstance(each.outcome, Overloaded)]:
+            raise CheckFailed(f"a modest load was refused: {refused}")
 
     async def _overload(self, cluster, traffic, modest):
         traffic.timeout = _TIMEOUT
