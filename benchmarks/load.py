@@ -64,6 +64,19 @@ async def run_round(
     return _summarize(latencies, late, seconds)
 
 
+def run_blocking_round(request: Callable[[], object], seconds: float) -> Round:
+    """Like `run_round`, for one caller whose `request` blocks."""
+    latencies: list[float] = []
+    start = started = perf_counter()
+    while True:
+        request()
+        returned = perf_counter()
+        if returned >= start + seconds:
+            return _summarize(latencies, [(started - start, returned - start)], seconds)
+        latencies.append(returned - started)
+        started = returned
+
+
 def _summarize(in_time: list[float], late: list[tuple[float, float]], seconds: float) -> Round:
     """Return the result. `late` has the begin and the end of each caller's last call."""
     latencies = sorted(in_time or [end - begin for begin, end in late])

@@ -9,7 +9,7 @@ from collections import deque
 import grpc
 
 from benchmarks.load import PAYLOAD
-from benchmarks.peers.etcd_calls import etcd_put
+from benchmarks.peers.etcd_calls import etcd_method
 from benchmarks.process import Setup, cpu, run_process
 from examples.support.children import serve_commands
 
@@ -23,7 +23,7 @@ async def run_client(setup: Setup) -> None:
     # The second half of the addresses is for the peers.
     addresses = setup.addresses[: len(setup.addresses) // 2]
     channels = [grpc.aio.insecure_channel(address, _OPTIONS) for address in addresses]
-    puts = deque(etcd_put(channel) for channel in channels)
+    puts = deque(etcd_method(channel, "Put") for channel in channels)
     puts.rotate(-setup.index)
 
     async def try_write() -> str | None:

@@ -8,6 +8,7 @@ The parts are:
   busy      `raft.propose` with 1 ms of other work in each iteration of the event loops
   web       `raft.propose` in the handler of a web server, with one write in each request
   clients   `RaftServiceClient.propose` beside etcd with its clients
+  blocking  a write and a read of one blocking caller, beside etcd with a blocking caller
 """
 
 from __future__ import annotations
@@ -48,6 +49,10 @@ def parts_with(libraries: Sequence[System], checkout: Path | None = None) -> Par
         "busy": [Load(report.BUSY_WRITE, "write", rows(catalog.BUSY))],
         "web": [Load(report.WEB_WRITE, "write", rows(catalog.WEB))],
         "clients": [Load(report.CLIENT_WRITE, "write", clients)],
+        "blocking": [
+            Load(report.BLOCKING_WRITE, "write", rows(*catalog.BLOCKING_CLIENTS)),
+            Load(report.BLOCKING_READ, "read", rows(*catalog.BLOCKING_CLIENTS)),
+        ],
     }
 
 

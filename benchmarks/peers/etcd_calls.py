@@ -1,4 +1,4 @@
-"""The gRPC method of etcd that the benchmarks call.
+"""The gRPC methods of etcd that the benchmarks call.
 
 The messages have only the used fields, with the numbers of etcd's rpc.proto.
 They are built at the import, so the benchmarks need no generated code.
@@ -22,16 +22,20 @@ def _build_messages() -> dict[str, Any]:
     value = Field(name="value", number=2, type=Field.TYPE_BYTES)
     file.message_type.add(name="PutRequest", field=[key, value])
     file.message_type.add(name="PutResponse")
+    file.message_type.add(name="RangeRequest", field=[key])
+    file.message_type.add(name="KeyValue").field.add(name="value", number=5, type=Field.TYPE_BYTES)
+    pairs = Field(name="kvs", number=2, label=Field.LABEL_REPEATED, type_name="KeyValue")
+    file.message_type.add(name="RangeResponse", field=[pairs])
     return GetMessages([file])
 
 
 _MESSAGES = _build_messages()
 
 
-def etcd_put(channel: Any) -> Callable[..., Any]:
-    """Return a function that calls `Put`. Its arguments are the fields of the request."""
-    request, response = _MESSAGES["PutRequest"], _MESSAGES["PutResponse"]
+def etcd_method(channel: Any, name: str) -> Callable[..., Any]:
+    """Return a function that calls "Put" or "Range". It takes the fields of the request."""
+    request, response = _MESSAGES[f"{name}Request"], _MESSAGES[f"{name}Response"]
     call = channel.unary_unary(
-        "/etcdserverpb.KV/Put", request.SerializeToString, response.FromString
+        f"/etcdserverpb.KV/{name}", request.SerializeToString, response.FromString
     )
     return lambda **fields: call(request(**fields), timeout=_TIMEOUT_SECONDS)

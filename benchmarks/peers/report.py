@@ -22,6 +22,8 @@ BUSY_WRITE = "write in a busy program"
 WEB_WRITE = "write behind a web server"
 READ = "read on the leader"
 CLIENT_WRITE = "write of a client"
+BLOCKING_WRITE = "write of a blocking client"
+BLOCKING_READ = "read of a blocking client"
 #: Names of settings.
 FLUSH = "ms per flush"
 SLOW_FLUSH = "ms per slow flush"
@@ -59,7 +61,7 @@ class Report:
         calls = (WRITE, SLOW_WRITE, FOLLOWER_WRITE, BUSY_WRITE, WEB_WRITE, READ, CLIENT_WRITE)
         writes = (WRITE, CLIENT_WRITE)
         return {
-            "rates": self._table("Per second", calls, RATE),
+            "rates": self._table("Per second", (*calls, BLOCKING_WRITE, BLOCKING_READ), RATE),
             "latency": self._table("p50 / p99, ms", writes, P50, P99),
             "cpu": self._table("Leader / follower, µs", writes, LEADER_CPU, FOLLOWER_CPU),
             "method": self._method(),

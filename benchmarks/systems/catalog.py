@@ -107,6 +107,10 @@ ETCD = System(
     max_in_flight=64,
 )
 ETCD_WITH_PYTHON = replace(ETCD, title="etcd, Python client")
+BLOCKING_CLIENTS = [
+    replace(each, client=(*each.client, "blocking"), max_in_flight=1)
+    for each in (SERVICE, ETCD_WITH_PYTHON)
+]
 
 
 def command_with_checkout(directory: Path, module: str) -> tuple[str, ...]:

@@ -52,6 +52,8 @@ async def test_the_comparison_skips_missing_peers(tmp_path: Path) -> None:
         report.WEB_WRITE: 2,
         report.READ: 3,
         report.CLIENT_WRITE: 3,
+        report.BLOCKING_WRITE: 1,
+        report.BLOCKING_READ: 1,
     }
     assert names_in(tmp_path / "results") == ["latency.svg", saved_run(tmp_path).name, "rates.svg"]
 
