@@ -40,6 +40,7 @@ class NodeReads:
         self.stale = batcher(answer, None, calls)
         #: The queries of clients: for the leader, linearizable on this member, and stale.
         self.as_leader = batcher(answer, own_read_index)
+        self.confirmed = batcher(answer, None)  # for the leader, without heartbeats
         self.local = batcher(checked_answer, leader.read_index)
         self.stale_of_clients = batcher(answer, None)
         #: The batchers of `read`, by its argument `stale`. They let the functions share a switch to
@@ -73,10 +74,11 @@ class NodeReads:
         leader. The running query and the queries with equal data stay: they may be the cause, and
         would block the next leader, too.
         """
-        for reads in (self.as_leader, self.local, self.stale_of_clients):
+        for reads in (self.as_leader, self.confirmed, self.local, self.stale_of_clients):
             reads.on_tick()
         if not self._state.is_leader:
             self.as_leader.fail_waiting(self._not_leader)
+            self.confirmed.fail_waiting(self._not_leader)
         if not self._state.has_data:
             self.stale_of_clients.fail_waiting(self._no_data)
 

@@ -4,6 +4,7 @@
     framing.py      batches of messages and chunks of snapshots, with checksums
     records.py      the other data that nodes store and send
     tags.py         the tag of a proposal, in a request and in the log
+    confirmation.py the followers that confirm the term for a read
     snapshot_header.py  the framework's part of a snapshot file
     report.py       `Metrics` and `NodeReport`
     problem.py      `Problem`

@@ -153,3 +153,16 @@ class StaleLeaderClient(WorkloadClient):
         """Return all leaders, the highest term first. Older leaders must then see its writes."""
         leaders = [node for node in self.context.cluster.nodes.values() if node.leads]
         return sorted(leaders, key=lambda node: inside(node).term, reverse=True)
+
+
+class ConfirmedReader(StaleLeaderClient):
+    """Writes at the newest leader, and then reads with a client that may still use an older one.
+
+    That client only reads. So it keeps its leader and its confirming followers for a long time.
+    """
+
+    async def execute_operation(self):
+        if leaders := self._leaders():
+            await self.write(leaders[0], 0.5)
+        for _ in range(_READS):
+            await self._query_by_client()

@@ -28,6 +28,7 @@ from tests.robustness.simulation.bootstrap import bootstrap_cluster
 from tests.robustness.simulation.checkers import ArchiveChecker, LeaderTaskChecker, RemovalChecker
 from tests.robustness.simulation.clients import (
     ConcurrentReader,
+    ConfirmedReader,
     NewLeaderClient,
     RepeatingClient,
     StaleLeaderClient,
@@ -107,6 +108,7 @@ def run_seed(
             StaleLeaderClient(context, "witness"),
             NewLeaderClient(context, "greeter"),
             ConcurrentReader(context, "reader"),
+            ConfirmedReader(context, "regular"),
             WatchClient(context, "spectator"),
             RepeatingClient(context, "repeater"),
             CompoundFaultNemesis(context, compound_faults),

@@ -63,6 +63,23 @@ async def overwritten_proposals(context: RunContext, random: Random) -> None:
     )
 
 
+async def unnoticed_loss_of_the_role(context, _random):
+    """Cut the leader off from the members, but not from the clients, and stop its timers."""
+    leader = context.require_leader()
+    links = [(leader.name, node.name) for node in context.running() if node is not leader]
+    links += [(target, source) for source, target in links]
+    timers = leader.raft.admin.runtime_config
+    timers.tick = False
+    try:
+        await block(context, links, 3 * context.election_timeout(leader))
+    finally:
+        timers.tick = True
+
+
+async def unnoticed_loss_during_changes(context, random):
+    await unnoticed_loss_of_the_role(context, random)
+
+
 async def snapshot_behind_a_slow_write(context: RunContext, random: Random) -> None:
     """Send a snapshot to a follower while entries wait for one slow write of its log."""
     leader, node = pick_follower(context, random)

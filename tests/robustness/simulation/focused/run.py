@@ -25,7 +25,7 @@ from raftify.testing.fault_injection.runner import run
 from raftify.testing.simulation.trace import Trace
 from tests.robustness.simulation import compound_faults as compound
 from tests.robustness.simulation.checkers import RemovalChecker
-from tests.robustness.simulation.clients import NewLeaderClient
+from tests.robustness.simulation.clients import ConfirmedReader, NewLeaderClient
 from tests.robustness.simulation.focused import faults
 from tests.robustness.simulation.membership_changes import (
     MembershipNemesis,
@@ -36,6 +36,7 @@ from tests.robustness.simulation.membership_changes import (
 class Focus(NamedTuple):
     fault: Fault
     changes_members: bool = False
+    has_reader: bool = False
 
 
 FOCUSES = (
@@ -54,6 +55,8 @@ FOCUSES = (
     Focus(compound.interrupted_snapshot),
     Focus(faults.removal_before_an_election),
     Focus(faults.restart_after_a_join_and_a_removal),
+    Focus(faults.unnoticed_loss_of_the_role, has_reader=True),
+    Focus(faults.unnoticed_loss_during_changes, changes_members=True, has_reader=True),
 )
 
 
@@ -94,6 +97,7 @@ def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
             *clients,
             NewLeaderClient(context, "greeter"),
             Repeater(context, focus.fault),
+            *([ConfirmedReader(context, "regular")] if focus.has_reader else []),
             *([MembershipNemesis(context)] if focus.changes_members else []),
             FinalChecks(context, clients[0]),
         ]
