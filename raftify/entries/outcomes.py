@@ -16,14 +16,11 @@ def details_of(error: RejectEntry) -> bytes:
 
 
 def for_caller(error: RaftifyError) -> RaftifyError:
-    """Return the subclass that `apply` has raised, or else `error`.
-
-    A QueryFailed gets the RejectEntry that `query` has raised as its `__cause__`.
-    """
+    """Return the RejectEntry or its subclass that `apply` or `query` has raised, or `error`."""
     if not error._details:
         return error
     from raftify.entries.rejections import decode_details  # noqa: PLC0415 - loads msgspec
 
     if isinstance(error, QueryFailed):
-        error.__cause__ = decode_details(error._details, "")
+        return decode_details(error._details, "")
     return decode_details(error._details, str(error)) if type(error) is RejectEntry else error

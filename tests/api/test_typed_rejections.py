@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,6 @@ from raftify import (
     AbstractLogEntry,
     DataclassStateMachine,
     OutcomeUnknown,
-    QueryFailed,
     RejectEntry,
     SqliteStateMachine,
     blocking,
@@ -115,11 +115,11 @@ def test_each_call_raises_the_subclass(kind: str) -> None:
         with pytest.raises(OutcomeUnknown) as mixed:
             await caller.propose_many(entries)
         assert mixed.value.__cause__ == SOLD_OUT
-        for read in (caller.query, caller.wait_for):
+        for read in (caller.query, partial(caller.query, stale=True), caller.wait_for):
             for query in (Price(), Price().encode()):
-                with pytest.raises(QueryFailed) as failed:
+                with pytest.raises(Locked) as locked:
                     await read(query)
-                assert_locked(failed.value.__cause__)
+                assert_locked(locked.value)
 
     simulate(scenario, machine=Shop, seed=1)
 
@@ -258,9 +258,9 @@ def test_a_frozen_class_and_an_os_error_arrive(machine: Any) -> None:
                     await call(data)
                 assert_unusual(rejected.value, number)
             for read in (caller.query, caller.wait_for):
-                with pytest.raises(QueryFailed) as failed:
+                with pytest.raises(RejectEntry) as rejected:
                     await read(entry)
-                assert_unusual(failed.value.__cause__, number)
+                assert_unusual(rejected.value, number)
         for node in cluster.running():
             for read_with in (node.raft.read, node.raft.wait_for):
                 with pytest.raises(Frozen):

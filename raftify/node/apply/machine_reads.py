@@ -308,7 +308,7 @@ class MachineReads:
             mistake = f"returned {type(result).__name__}, not bytes"
             self._calls.records.record_fault(operation, f"has {mistake}")
             return QueryFailed(f"{name} {mistake}")
-        if not isinstance(result, RejectEntry | NotImplementedError):  # these are intended
+        if not isinstance(result, RejectEntry | QueryFailed | NotImplementedError):  # these are intended
             self._calls.records.record_failure(operation, result)
         failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
         failure.__cause__ = result
