@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import BinaryIO
 
 import pytest
@@ -118,6 +119,9 @@ async def test_a_node_can_encode_with_a_snapshot_that_waits() -> None:
     worker = ThreadWorker("test")
     executors = Executors(worker, worker, worker)
     reads = MachineReads(
-        StateMachineRunner(Waits(), executors, StateCondition()), executors, on_changed=pytest.fail
+        StateMachineRunner(Waits(), executors, StateCondition()),
+        executors,
+        on_changed=pytest.fail,
+        logger=logging.getLogger("raftify"),
     )
     assert await reads.encode() == b"waited"

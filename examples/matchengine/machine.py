@@ -9,7 +9,7 @@ from examples.matchengine.engine.matching import Engine
 from examples.matchengine.engine.orders import Command, EngineEntry
 from examples.matchengine.engine.snapshots import read_engine, write_engine
 from examples.matchengine.queries import handle_query
-from raftify import StreamingStateMachine
+from raftify import RejectEntry, StreamingStateMachine
 from raftify.state_machine import BinaryWriter
 
 
@@ -36,7 +36,10 @@ class MatchMachine(StreamingStateMachine):
         return self.engine.execute(command).encode()
 
     async def query(self, data: bytes) -> bytes:
-        return handle_query(self.engine, data)
+        try:
+            return handle_query(self.engine, data)
+        except ValueError as error:  # the caller gets only the text of a RejectEntry
+            raise RejectEntry(str(error)) from error
 
     # These are plain functions, so they run on a thread. No entry is applied in the meantime.
 

@@ -56,7 +56,7 @@ async def test_a_failed_query_does_not_stop_the_node(tmp_path: Path) -> None:
         with pytest.raises(TypeError, match="a query must be bytes"):
             await node.raft.query("e")  # type: ignore[call-overload]
         async with create_client(node.address) as client:
-            with pytest.raises(QueryFailed, match="failed"):
+            with pytest.raises(QueryFailed, match="ZeroDivisionError"):
                 await client.query(b"broken")
         assert await node.raft.propose(b"e") == b"e:1"
     async with LocalCluster(tmp_path / "other") as cluster:

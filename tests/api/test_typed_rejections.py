@@ -161,6 +161,10 @@ def test_the_blocking_api_raises_the_subclass(tmp_path: Path) -> None:
             with pytest.raises(Locked) as caught:
                 caller.propose(Buy("seat"))
             assert_locked(caught.value)
+            for read in (caller.query, caller.wait_for):
+                with pytest.raises(Locked) as caught:
+                    read(Price())
+                assert_locked(caught.value)
 
 
 @dataclass(frozen=True)

@@ -73,9 +73,7 @@ async def test_error_of_encode_is_shown(tmp_path: Path, cli: CliProcess) -> None
         leader = await cluster.bootstrap()
         state = await cli.run_json("describe", "node", leader.address, "--machine", MACHINE)
         assert state["state_machine"] is None
-        assert (
-            "encode of FailingTally raised OSError: cannot encode" in state["state_machine_error"]
-        )
+        assert "encode of FailingTally raised OSError at " in state["state_machine_error"]
         code, out, err = await cli.run("describe", "node", leader.address, "--state")
         assert (code, err) == (EXIT_OK, "")
         assert "cannot be shown" in out

@@ -211,7 +211,8 @@ async def test_a_failed_read_state_does_not_stop_the_node(tmp_path: Path) -> Non
         first_node = await cluster.bootstrap()
         async with create_client(first_node.address) as client:
             with pytest.raises(
-                QueryFailed, match="encode of TallyWithoutEncode raised OSError: no words"
-            ):
+                QueryFailed, match="encode of TallyWithoutEncode raised OSError at "
+            ) as failed:
                 await client.read_state()
+            assert "no words" not in str(failed.value)
             assert await client.propose(b"a") == b"a:1"

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from functools import partial
@@ -30,6 +31,7 @@ from raftify.entries.time_source import NO_SOURCE, TimeSource
 from raftify.errors import ConfigError, NodeStopped, QueryFailed, RaftifyError, RejectEntry
 from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.errors.timeouts import timed_out
+from raftify.errors.tracebacks import place_of
 from raftify.node.apply.machine_calls import Work, run_to_end
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.call_records import FAILURES, CallRecords, raise_if_cancelled
@@ -50,6 +52,8 @@ ReadOutcome = tuple[object, BaseException | None]
 _QUERY_SECONDS: Final = 0.002
 #: The calls that get the present time. It would make a digest or a snapshot differ between members.
 _READS: Final = ("query", "read", "wait_for")
+#: The seconds between two tracebacks with one class and place. Each query can fail.
+_LOG_SECONDS: Final = 60.0
 _READ_INTERRUPTED: Final = "the node has stopped during the read"
 
 
@@ -66,6 +70,7 @@ class MachineReads:
         runner: StateMachineRunner,
         executors: Executors,
         on_changed: Callable[[], None],
+        logger: logging.Logger,
         present: TimeSource = NO_SOURCE,
     ) -> None:
         machine = self.state_machine = runner.state_machine
@@ -73,6 +78,9 @@ class MachineReads:
         self._calls = runner.calls
         self._condition = runner.condition
         self._on_changed = on_changed
+        self._logger = logger
+        #: The time from which each failure is logged again, by its class and place.
+        self._next_logs: dict[str, float] = {}
         self._present = present
         #: The number of reads that wait for the running call.
         self.waiting = 0
@@ -308,13 +316,27 @@ class MachineReads:
             mistake = f"returned {type(result).__name__}, not bytes"
             self._calls.records.record_fault(operation, f"has {mistake}")
             return QueryFailed(f"{name} {mistake}")
-        if not isinstance(result, RejectEntry | QueryFailed | NotImplementedError):  # these are intended
+        place = place_of(result)
+        text = f"{name} raised {type(result).__name__}{place and f' at {place}'}"
+        if not isinstance(result, RejectEntry | QueryFailed | NotImplementedError):  # intended
             self._calls.records.record_failure(operation, result)
-        failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
+            self._log_failure(text, result)
+            text += " (see the log of the node)"
+        # Other texts can contain stored data. Without a place, the method is that of a base class.
+        is_missing = isinstance(result, NotImplementedError) and not place
+        shows_text = is_missing or isinstance(result, RaftifyError)
+        failure = QueryFailed(f"{text}: {result}" if shows_text else text)
         failure.__cause__ = result
         if isinstance(result, RejectEntry):
             failure._details = details_of(result)
         return failure._with_reason(decode_reason(encode_reason(result)))
+
+    def _log_failure(self, text: str, error: BaseException) -> None:
+        """Log the traceback, which the caller does not get. This can run on any thread."""
+        now = self._calls.records.clock()
+        if now >= self._next_logs.get(text, now):
+            self._next_logs[text] = now + _LOG_SECONDS
+            self._logger.warning("%s", text, exc_info=error)
 
     async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: bytes) -> T:
         """Call `method` on the thread, and hold the lock until it has returned.

@@ -39,7 +39,9 @@ class ApplyParts:
         self.applier = Applier(
             state, context.storage, self.runner, events, context.logger, context.latencies
         )
-        self.reads = MachineReads(self.runner, executors, self.applier.on_changed_by_read, clock)
+        self.reads = MachineReads(
+            self.runner, executors, self.applier.on_changed_by_read, context.logger, clock
+        )
         self.digests = DigestCheck(context, self.runner, self.reads)
         self.releases = Releases(context, clock)
         self.mixed_releases = MixedReleases(context)

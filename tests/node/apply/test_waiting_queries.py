@@ -59,7 +59,9 @@ async def queue_behind_apply(
     """Start a batch for each query during `apply`. Return their results and their tasks."""
     executors = Executors(worker, worker, worker)
     runner = StateMachineRunner(machine, executors, StateCondition())
-    reads = MachineReads(runner, executors, on_changed=pytest.fail)
+    reads = MachineReads(
+        runner, executors, on_changed=pytest.fail, logger=logging.getLogger("raftify")
+    )
     answer = machine_queries(reads, BackgroundTasks(logging.getLogger("test")))
     applying = asyncio.create_task(runner.apply(1, [b"a"]))
     results = [asyncio.Future[bytes]() for _ in queries]
