@@ -46,6 +46,8 @@ from raftify.errors import ConfigError
 
 #: The function of grpcio that the poller runs. It is a private name.
 POLLER_FUNCTION: Final = "_poll_wrapper"
+#: The name of the core's thread that ends at the start of gRPC's shutdown, as Linux shortens it.
+_TIMER_THREAD: Final = b"grpc_global_tim"
 #: The names of the threads of gRPC's core begin with one of these.
 _CORE_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
 #: This is less than the stack of other threads, which is usually 8 MiB, and at least 2 MiB.
@@ -120,7 +122,8 @@ class _Process:
         """Wait for the end of gRPC's threads, unless a channel or server of raftify is open.
 
         gRPC shuts down in the background after its last object is freed. A child that is forked
-        during that time can never connect.
+        during that time can never connect. If other code has a synchronous channel or server, no
+        shutdown begins. So the wait also ends when two checks in a row find the core idle.
 
         This is the only place where raftify runs the garbage collector without `tune_interpreter`.
         A closed channel stays in reference cycles, and only a collection ends the poller.
@@ -128,9 +131,15 @@ class _Process:
         if 0 < len(self.closed) == len(self.in_use):
             gc.collect()  # for example, the traceback of a closed stream keeps its channel
         if self.was_used and len(self.closed) == len(self.in_use):
+            was_idle = False
             for delay in _SHUTDOWN_DELAYS:
                 if not (threads := _core_threads()) or threads & self._lasting_threads:
                     break
+                # One check is not enough, because it reads the threads one after another.
+                is_idle = not has_poller() and _is_core_idle()
+                if is_idle and was_idle:
+                    break
+                was_idle = is_idle
                 time.sleep(delay)
                 gc.collect()
             else:
@@ -156,6 +165,17 @@ def _core_threads() -> set[str]:
             if (thread / "comm").read_bytes().startswith(_CORE_THREADS):
                 found.add(thread.name)
     return found
+
+
+def _is_core_idle() -> bool:
+    """Return True if gRPC's shutdown has not begun, and no thread of the core is at work."""
+    try:
+        stats = [Path("/proc/self/task", each, "stat").read_bytes() for each in _core_threads()]
+    except OSError:  # a thread has ended
+        return False
+    # Such a file begins with the id, the name and the state: `712 (lifeguard) S`.
+    all_sleep = all(b") S " in stat for stat in stats)
+    return all_sleep and any(_TIMER_THREAD in stat for stat in stats)
 
 
 def _has_native_threads() -> bool:

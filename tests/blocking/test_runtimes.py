@@ -93,19 +93,57 @@ def test_an_unused_client_connects_in_each_process(tmp_path: Path, module: str) 
 
 
 def test_a_fork_waits_for_the_shutdown_of_grpc(tmp_path: Path, module: str) -> None:
-    """Usually, the shutdown takes a millisecond. Here, another channel delays it."""
+    """Usually, the shutdown takes a millisecond. Here, a channel of `grpc.aio` delays it."""
     program = """
-        import grpc
+        import asyncio, grpc
+        async def open_channel():
+            return grpc.aio.insecure_channel(ADDRESS)
         with connect() as separate:
             separate.propose(NAME.encode())
-            others = [grpc.insecure_channel(ADDRESS)]
-        threading.Timer(0.3, lambda: others.pop().close()).start()
+            others = [asyncio.run(open_channel())]
+        threading.Timer(0.3, others.clear).start()
         if not os.fork():
             print(others or add())
             os._exit(0)
         os.wait()
     """
     assert output_of(tmp_path, module, program) == ["2"]
+
+
+def test_a_fork_does_not_wait_for_an_open_channel_of_the_program(
+    tmp_path: Path, module: str
+) -> None:
+    program = """
+        import grpc, time
+        with connect() as separate:
+            separate.propose(NAME.encode())
+        own = grpc.insecure_channel(ADDRESS)
+        pauses, sleep = [], time.sleep
+        time.sleep = lambda seconds: (pauses.append(seconds), sleep(seconds))
+        if not os.fork():
+            print(sum(pauses) < 1, add())
+            os._exit(0)
+        os.wait()
+    """
+    assert output_of(tmp_path, module, program) == ["True 2"]
+
+
+@pytest.mark.parametrize("first_use", ["pass", "add()"])
+def test_a_closed_client_says_so_after_a_fork(tmp_path: Path, module: str, first_use: str) -> None:
+    program = f"""
+        {first_use}
+        client.close()
+        if not os.fork():
+            for use in (add, lambda: client.query(b""), client.metrics):
+                try:
+                    use()
+                except errors.RaftifyError as error:
+                    print(type(error).__name__, "closed" in str(error))
+            print(client.close())
+            os._exit(0)
+        os.wait()
+    """
+    assert output_of(tmp_path, module, program) == [*["TransportError True"] * 3, "None"]
 
 
 @pytest.fixture(scope="module")
