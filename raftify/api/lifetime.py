@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, Self
 
 from raftify.api.calls import NodeCalls
-from raftify.api.leader_tasks import LeaderTask
+from raftify.api.leader_tasks import LeaderTask, prefer_cancellation
 from raftify.api.monitor import NodeMonitor
 from raftify.concurrency.lifespan import in_several_workers, run_in_background
 from raftify.concurrency.sigterm import run_node
@@ -41,6 +41,8 @@ _LOCK_INTERVAL: Final = 0.1
 #: The time limit of a stop at SIGTERM, in units of `Config.shutdown_timeout`: one each for a slow
 #: `apply`, for the last proposals, and for the snapshot.
 _SIGTERM_TIMEOUTS: Final = 3
+#: The calls of a leader task that the end of its leadership interrupts only by a cancellation.
+_CALLS: Final = ("propose", "propose_many", "query", "read", "read_index", "wait_for")
 
 
 class NodeLifetime(NodeCalls[Machine_co]):
@@ -165,7 +167,7 @@ class NodeLifetime(NodeCalls[Machine_co]):
                 because it may be the only copy of them. The node does not start again with it.
         """
         if self._node.state.running is RunningState.NEW:
-            for task in type(self._node.state_machine).leader_tasks:
+            for task in self._node.state_machine.leader_tasks:
                 name = getattr(task, "__name__", "leader_tasks")
                 LeaderTask(self._node, partial(self._run_leader_task, task), None, name)
         try:
@@ -194,6 +196,8 @@ class NodeLifetime(NodeCalls[Machine_co]):
         """Call one of `leader_tasks` with a `Raft` whose proposals have `term`."""
         fenced = copy.copy(self)
         fenced._term = term
+        for name in _CALLS:
+            setattr(fenced, name, prefer_cancellation(getattr(fenced, name), self._node, term))
         await task(fenced, term)
 
     async def wait_until_stopped(self) -> None:

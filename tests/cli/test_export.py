@@ -47,6 +47,7 @@ class Later(Second):
 
     def __init__(self) -> None:
         super().__init__("production.sqlite")
+        self.leader_tasks = (*self.leader_tasks, write_a_note)
 
 
 class Broken(Notes):
