@@ -2,8 +2,8 @@
 
 All members must see the same time when they apply an entry. So the leader writes a *stamp* into the
 first entry of each batch (`wire/tags.py`). The wall clock of one machine can be wrong by years, so
-the leader does not use its own. Each member continues the time of the last stamp with its monotonic
-clock, and compares that *estimate* with the wall clocks of the voters:
+the leader does not simply use its own. Each member continues the time of the last stamp with its
+monotonic clock, and compares that *estimate* with the wall clocks of the voters:
 
 - If a majority of the clocks is ahead, the time jumps to the value that a majority has reached.
 - If a majority is behind, the time runs a tenth slower, because it must not go back or stand still.
@@ -12,11 +12,13 @@ Example: the cluster was switched off at 18:00. It starts again, and the three c
 08:00 and 09:00. The first stamp has 08:00, whichever member leads.
 
 The clocks arrive with the probes of the members. They also arrive with the votes, so a new leader
-knows a majority of them at once. The delay of a message can only make a clock look earlier.
+knows a majority of them at once. The delay of a message can only make a clock look earlier. So a
+member whose own clock agrees with a majority uses that clock in their place. Otherwise the time of
+an entry could be before the start of its call.
 
 Invariants:
 
-- A minority of wrong wall clocks cannot advance the time.
+- A minority of wall clocks cannot advance the time by more than `_AGREEMENT`.
 - A process creates no stamp before it has heard the clocks of a majority. After a restart, a stamp
   would otherwise have the time of the stop, and a lease would end right after it was granted.
 - The times in a log never decrease, except where `Stamp.resets` increases. A leader creates a stamp
@@ -159,18 +161,21 @@ class ClusterClock(TimeSource):
         """Return an offset that a majority has reached, and one that a majority does not exceed.
 
         Return None if too few clocks are known. With an even number of them, or in a joint
-        configuration, the two offsets can be those of different members.
+        configuration, the two offsets can be those of different members. If the own clock agrees
+        with a majority, both are its offset.
         """
         context = self._context
         oldest = now - _VALID_TIMEOUTS * context.config.election_timeout
         self._clocks = {i: each for i, each in self._clocks.items() if each[1] > oldest}
-        self._clocks[self._state.node_id] = context.wall_clock() - now, now
+        own = context.wall_clock() - now
+        self._clocks[self._state.node_id] = own, now
         clocks = sorted((offset, node_id) for node_id, (offset, _) in self._clocks.items())
         low = self._first_of_majority(clocks[::-1])
         high = self._first_of_majority(clocks)
         if low is None or high is None or not self._state.membership.peers:
             return None
-        return low, high
+        agreeing = {node_id for offset, node_id in clocks if abs(offset - own) <= _AGREEMENT}
+        return (own, own) if context.raw.has_quorum(agreeing) else (low, high)
 
     def _first_of_majority(self, clocks: list[tuple[float, int]]) -> float | None:
         """Return the first offset in `clocks` that completes a majority, or None."""

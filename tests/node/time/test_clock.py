@@ -36,6 +36,29 @@ async def test_one_wrong_clock_changes_nothing_and_is_reported(cluster, node_id,
     assert [each.node_id for each in clock_problems(wrong)] == [node_id]
 
 
+@pytest.mark.parametrize("ahead", [0, 1, -1])
+@simulated(machine=Diary)
+async def test_the_time_is_that_of_a_leader_whose_clock_agrees_with_the_majority(cluster, ahead):
+    client = cluster.client()
+    cluster.nodes[1].set_wall_clock(ahead=ahead)
+    await asyncio.sleep(20)
+    for _ in range(20):
+        await asyncio.sleep(0.03)
+        began = cluster.now
+        time = time_of(await client.propose(b"x")) - ahead
+        assert began - 1e-5 <= time <= cluster.now + 1e-5
+
+
+@simulated(machine=Diary)
+async def test_a_clock_that_drifts_moves_the_time_by_at_most_two_seconds(cluster):
+    client = cluster.client()
+    for step in range(1, 13):
+        cluster.nodes[1].set_wall_clock(ahead=step / 2)
+        await client.admin.transfer_leader(step % 2 + 1)
+        await asyncio.sleep(1)
+        assert -0.1 < await time_error(cluster, client) <= 2
+
+
 @simulated(machine=Diary)
 async def test_a_read_has_the_present_time_and_no_random_values(cluster):
     client = cluster.client()
