@@ -8,6 +8,7 @@ import pytest
 
 from raftify import ApplyFailed, Config, ConfigError
 from raftify.testing.simulation import simulate
+from raftify.transport.run import FIRST_WINDOW
 from tests.node.time.diaries import Diary, lines_of, time_of
 from tests.support.simulation import simulated
 
@@ -51,9 +52,9 @@ class SlowDiary(Diary):
 async def test_a_snapshot_inside_a_batch_has_its_stamp(cluster):
     leader = cluster.nodes[1]
     first = leader.raft.metrics().last_index + 1
-    batch = asyncio.create_task(leader.raft.propose_many([b"x"] * 50))
+    batch = asyncio.create_task(leader.raft.propose_many([b"x"] * FIRST_WINDOW))
     await cluster.until(lambda: len(leader.machine.lines) > 5)
-    assert first < await leader.raft.admin.make_snapshot() < first + 49
+    assert first < await leader.raft.admin.make_snapshot() < first + FIRST_WINDOW - 1
     results = [each.decode() for each in await batch]
     leader.crash(power_lost=False)
     leader.start()
