@@ -43,6 +43,7 @@ def leader_deletes_an_entry(invariant: Invariant) -> None:
     node = FakeNode(1).lead(2).append(at(2, 2), at(3, 2))
     invariant.on_step(node)
     node.raft.raft_log.unstable.entries.pop()
+    node.raft.raft_log.unstable.end -= 1
     invariant.on_step(node)
 
 
