@@ -1,6 +1,7 @@
 """Excess load waits at its caller or is refused, and the cluster keeps its goodput."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -57,6 +58,40 @@ def test_a_custom_transport_keeps_its_goodput():
         await check_one_greedy_caller(cluster, "client", 10)
 
     simulate(scenario, machine=SlowLedger, seed=1, custom_transport=True)
+
+
+@pytest.mark.slow
+@slow_cluster
+async def test_a_modest_client_gets_through_beside_a_caller_that_cancels(cluster):
+    traffic = Traffic(cluster)
+    modest, greedy = [await traffic.new_caller() for _ in range(2)]
+    await traffic.burst(greedy, 5)  # the leader learns the speed
+
+    async def call_for_a_second(delay):
+        await asyncio.sleep(delay)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(traffic.call(greedy), 1)
+
+    calls = asyncio.gather(*(call_for_a_second(number / 30) for number in range(150)))
+    assert longest(await traffic.beside(calls, modest)) < 1.2
+
+
+@pytest.mark.slow
+@slow_cluster
+async def test_a_cancelled_call_that_keeps_its_place_is_not_repeated(cluster):
+    traffic = Traffic(cluster)
+    client = await traffic.new_caller()
+    await traffic.burst(client, 5)
+    leader = await cluster.leader()
+    cluster.network.isolate(leader.name)
+    cancelled = asyncio.create_task(traffic.call_many(client, ["good"] * 5))
+    await asyncio.sleep(0.01)
+    later = asyncio.create_task(traffic.burst(client, 20))
+    await asyncio.sleep(0.01)
+    cancelled.cancel()
+    await later
+    rows = (await cluster.leader()).machine.rows
+    assert rows[5:] == [each.text for each in traffic.records[10:]]
 
 
 @pytest.mark.slow
