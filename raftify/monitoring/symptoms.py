@@ -86,11 +86,14 @@ def _agreement(observed: Observations, reports: dict[int, NodeReport]) -> Iterat
 
 
 def _mixed_libraries(observed: Observations, reports: dict[int, NodeReport]) -> Iterator[Problem]:
-    """Warn if the state machines use different versions of their library, such as SQLite."""
-    if len({each.library_version for each in reports.values()}) > 1:
-        found = (f"{observed.label(i)} has {each.library_version!r}" for i, each in reports.items())
-        text = f"{', '.join(sorted(found))}. Their results can differ: install one version"
-        yield Problem(ProblemKind.MIXED_RELEASES, text, is_warning=True, name="library")
+    """Warn if the members have different versions of Python, or of a library such as SQLite."""
+    libraries = {i: each.library_version for i, each in reports.items()}
+    pythons = {i: f"Python {r.python_version}" for i, r in reports.items() if r.python_version}
+    for name, versions in (("library", libraries), ("python", pythons)):
+        if len(set(versions.values())) > 1:
+            found = (f"{observed.label(i)} has {version!r}" for i, version in versions.items())
+            text = f"{', '.join(sorted(found))}. Their results can differ: install one version"
+            yield Problem(ProblemKind.MIXED_RELEASES, text, is_warning=True, name=name)
 
 
 def _link_problems(

@@ -70,6 +70,14 @@ def test_a_forged_report_does_not_cut_the_leader_off_from_itself(forged: NodeRep
     assert (status.leader_id, status.problems) == (1, [])
 
 
+@pytest.mark.parametrize(("last", "names"), [("3.13", ["python"]), ("3.11", []), ("", [])])
+def test_different_versions_of_python_are_a_warning(last: str, names: list[str]) -> None:
+    versions = {1: "3.11", 2: "3.11", 3: last}
+    status = derive_status(observe(*(report(i, python_version=versions[i]) for i in versions)), 0)
+    assert status.healthy
+    assert [problem.name for problem in status.problems] == names
+
+
 @pytest.mark.parametrize(("digest", "agree"), [("7-aa", True), ("7-bb", False), ("", False)])
 def test_members_that_differ_in_the_same_way_are_named(digest: str, agree: bool) -> None:
     observed = observe(report(2, differing_digest="7-aa"), report(3, differing_digest=digest))
