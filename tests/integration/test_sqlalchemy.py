@@ -2,10 +2,12 @@
 
 import asyncio
 import gc
+import shutil
 import sqlite3
 import subprocess
 import sys
 import threading
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -442,6 +444,78 @@ def test_clients_write_and_read_during_the_rollout_of_a_column(guide):
         rows = nodes[0].machine.db.execute("SELECT name, email FROM users ORDER BY id").fetchall()
         assert [name for name, _ in rows] == written
         assert (rows[0][1], rows[-1][1]) == (None, f"{written[-1]}@example.org")
+
+    roll_out()
+
+
+VOLATILE_REVISION = """import datetime, uuid
+import sqlalchemy as sa
+from alembic import op
+revision, down_revision = "keys", None
+def upgrade():
+    op.add_column("users", sa.Column("key", sa.String))
+    users = sa.Table("users", sa.MetaData(), sa.Column("key", onupdate=lambda: str(uuid.uuid4())))
+    op.execute(sa.update(users).values({}))
+"""
+
+
+def with_revision(guide, folder, revision):
+    """Return a release whose version 2 runs `revision` of the scripts in `folder`."""
+    command, config = pytest.importorskip("alembic.command"), pytest.importorskip("alembic.config")
+
+    class Release(guide.Users):
+        machine_version = 2
+
+        def migrate(self):
+            settings = config.Config(attributes={"machine": self})
+            settings.set_main_option("script_location", str(folder))
+            with self.engine.begin() as settings.attributes["connection"]:
+                command.upgrade(settings, revision)
+
+    return Release
+
+
+async def install(cluster, guide, release):
+    await cluster.client().propose(guide.AddUser("ann"))
+    for node in cluster.running():
+        await node.stop()
+        start_with(node, release)
+        await asyncio.sleep(3)
+    await cluster.converge()
+
+
+@pytest.mark.parametrize("folder", ["scripts", "site-packages/other"])
+@pytest.mark.parametrize(
+    "values", ["key=str(uuid.uuid4())", "key=str(datetime.datetime.now())", ""]
+)
+def test_a_volatile_revision_does_not_switch_the_cluster(guide, tmp_path, folder, values):
+    scripts = shutil.copytree(tmp_path / "migrations", tmp_path / folder)
+    (scripts / "versions/keys.py").write_text(VOLATILE_REVISION.format(values))
+
+    @simulated(machine=guide.Users)
+    async def roll_out(cluster):
+        await install(cluster, guide, with_revision(guide, scripts, "keys"))
+        assert {node.machine.cluster_version for node in cluster.running()} == {1}
+        assert len({node.machine.dump() for node in cluster.running()}) == 1
+        problems = (await cluster.leader()).raft.metrics().problems
+        assert "migrate" in [problem.name for problem in problems]
+
+    roll_out()
+
+
+def test_the_revision_of_the_guide_gives_all_members_the_same_values(guide):
+    @simulated(machine=guide.Users)
+    async def roll_out(cluster):
+        await install(cluster, guide, with_revision(guide, "migrations", "add_token"))
+        select = "SELECT token, token_created FROM users"
+        [(token, created)] = {
+            tuple(node.machine.db.execute(select).fetchone()) for node in cluster.running()
+        }
+        assert uuid.UUID(token).version == 4
+        assert datetime.fromisoformat(created).tzinfo
+        await cluster.join()  # a new database runs the revision, too
+        await cluster.converge()
+        assert len({node.machine.dump() for node in cluster.running()}) == 1
 
     roll_out()
 

@@ -2,18 +2,26 @@
 
 import asyncio
 import cProfile
+import functools
+import gc
+import inspect
 import io
 import logging
+import pickle
 import random
 import secrets
 import sys
+import tempfile
 import threading
 import time
 import uuid
+import weakref
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
+from pathlib import Path
 from time import time as imported_time
+from types import ModuleType
 
 import pytest
 import time_machine
@@ -24,6 +32,12 @@ from raftify.errors.tracebacks import place_of
 from raftify.node.apply.checks import CallChecks
 from raftify.node.apply.volatile import CheckFailed
 from raftify.testing import FakeClock
+from tests.support import unknown_library
+
+# The checks and the place of an error recognize a library by the path of its file.
+library = ModuleType("unknown_library")
+library.__file__ = str(Path("/site-packages/unknown_library.py"))
+exec(compile(inspect.getsource(unknown_library), library.__file__, "exec"), vars(library))
 
 
 @dataclass
@@ -31,9 +45,12 @@ class Plain(DataclassStateMachine):
     def apply(self, line):
         return line(self)
 
+    def on_collection(self, _phase, _details):
+        stamp()
+
 
 @dataclass
-class Waiting(DataclassStateMachine):
+class Waiting(Plain):
     async def apply(self, line):
         await asyncio.sleep(0)
         return line(self)
@@ -77,6 +94,50 @@ def local(_):
         time.time()
 
 
+def local_id(_):
+    with raftify.not_replicated():
+        return library.new_id()
+
+
+def stamp(*_):
+    """Use the clock and chance, and return nothing."""
+    time.time()
+    uuid.uuid4()
+
+
+@dataclass
+class Renewed:
+    __post_init__ = stamp
+
+
+def collect(machine):
+    gc.callbacks.append(callback := machine.on_collection)
+    try:
+        gc.collect(0)
+    finally:
+        gc.callbacks.remove(callback)
+
+
+def free(register):
+    class Watched: ...
+
+    reference = register(watched := Watched(), stamp)
+    del watched
+    return reference
+
+
+def seed_later(_):
+    generator = random.Random()
+    generator.seed(7)
+    return generator.random()
+
+
+def use_scratch_folder(_):
+    with tempfile.TemporaryDirectory() as folder:
+        return bool(folder)
+
+
+RENEWED = Renewed()
 CLOCK, CHANCE = "self.now", "self.random"
 REFUSED = {
     "time": (lambda _: time.time(), CLOCK),
@@ -93,6 +154,14 @@ REFUSED = {
     "shuffle": (lambda _: random.shuffle([1, 2, 3]), CHANCE),
     "token": (lambda _: secrets.token_hex(), CHANCE),
     "pop": (lambda _: {"a", "b"}.pop(), "`min`"),
+    "uuid1": (lambda _: uuid.uuid1(), f"{CLOCK}|{CHANCE}"),
+    "no seed": (lambda _: random.Random().randint(1, 6), CHANCE),
+    "system random": (lambda _: random.SystemRandom().random(), CHANCE),
+    "decorator": (lambda _: library.traced(stamp)(), CLOCK),
+    "decorator object": (lambda _: library.Retried(stamp)(), CLOCK),
+    "decorators": (lambda _: library.traced(library.Retried(library.traced(stamp)))(), CLOCK),
+    "singledispatch": (lambda _: functools.singledispatch(stamp)(1), CLOCK),
+    "replace": (lambda _: replace(RENEWED), CLOCK),
 }
 ALLOWED = {
     "logging": log,
@@ -103,6 +172,24 @@ ALLOWED = {
     "only item": lambda _: {"a"}.pop(),
     "list": lambda _: ["a", "b"].pop(),
     "finalizer": lambda _: bool(Garbage()),
+    "callback of the collector": collect,
+    "callback of a weak reference": lambda _: free(weakref.ref),
+    "weakref.finalize": lambda _: free(weakref.finalize),
+    "later seed": seed_later,
+    "unpickled generator": lambda _: pickle.loads(pickle.dumps(random.Random(7))).random(),
+    "given time": lambda machine: time.strftime("%Y", time.gmtime(machine.now.timestamp())),
+    "scratch folder": use_scratch_folder,
+    "processor of a log": lambda _: library.Logger(stamp).info("text"),
+    "decorated processor": lambda _: library.Logger(library.traced(stamp)).info("text"),
+    "callback of a decorator": lambda _: library.reported(lambda: None, stamp)(),
+    "lazy value of a log": lambda _: library.log_lazily(lambda: uuid.uuid4().hex),
+    "id of a logged event": lambda _: library.capture("text"),
+    "id of a queued event": lambda _: library.enqueue("text"),
+    "span": lambda _: library.start_span(),
+    "sampled metric": lambda _: library.count(),
+    "traced text": lambda _: library.traced(lambda: "text")(),
+    "sampled text": lambda _: library.sampled(lambda: "text")(),
+    "local chance of a library": local_id,
     "local block": local,
     "own values": lambda machine: (machine.now, machine.random.choice("ab"), machine.uuid4()),
 }
@@ -197,6 +284,18 @@ def test_a_long_call_is_watched_only_at_its_beginning():
         return first is None, sys.getprofile() is None
 
     assert CallChecks(Plain()).apply(long) == (False, True)
+
+
+@pytest.mark.slow
+def test_a_migration_is_watched_for_longer():
+    class Long(Plain):
+        def migrate(self):
+            for number in range(150_000):
+                abs(number)
+            time.time()
+
+    with pytest.raises(CheckFailed):
+        CallChecks(Long()).migrate()
 
 
 @pytest.mark.slow
