@@ -1,7 +1,9 @@
 """A library that raftify does not know: decorators, ids, logs, metrics and traces."""
 
 import functools
+import os
 import random
+import secrets
 import time
 import uuid
 from collections import deque
@@ -46,6 +48,27 @@ class Retried:
 
     def __call__(self, *args, **kwargs):
         return self.__wrapped__(*args, **kwargs)
+
+
+def call(function):
+    return function()
+
+
+def hash_password(password):
+    prefix = "".join(secrets.choice("abc") for _ in range(8))
+    return f"{prefix}${len(password)}"
+
+
+def salt():
+    return os.urandom(8)
+
+
+def roll():
+    return random.randint(1, 6)
+
+
+def jitter(seconds):
+    return seconds * random.random()
 
 
 def new_id():

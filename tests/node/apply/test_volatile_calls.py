@@ -138,7 +138,7 @@ def use_scratch_folder(_):
 
 
 RENEWED = Renewed()
-CLOCK, CHANCE = "self.now", "self.random"
+CLOCK, CHANCE, LIBRARY = "self.now", "self.random", "from a library"
 REFUSED = {
     "time": (lambda _: time.time(), CLOCK),
     "imported time": (lambda _: imported_time(), CLOCK),
@@ -162,6 +162,12 @@ REFUSED = {
     "decorators": (lambda _: library.traced(library.Retried(library.traced(stamp)))(), CLOCK),
     "singledispatch": (lambda _: functools.singledispatch(stamp)(1), CLOCK),
     "replace": (lambda _: replace(RENEWED), CLOCK),
+    "result of a callback": (lambda _: library.call(lambda: uuid.uuid4().hex), LIBRARY),
+    "text of a library": (lambda _: library.hash_password("secret"), LIBRARY),
+    "bytes of a library": (lambda _: library.salt(), LIBRARY),
+    "int of a library": (lambda _: library.roll(), LIBRARY),
+    "float of a library": (lambda _: library.jitter(2), LIBRARY),
+    "UUID of a library": (lambda _: library.new_id(), LIBRARY),
 }
 ALLOWED = {
     "logging": log,
