@@ -30,7 +30,7 @@ import raftify
 from raftify import DataclassStateMachine, RejectEntry
 from raftify.errors.tracebacks import place_of
 from raftify.node.apply.checks import CallChecks
-from raftify.node.apply.volatile import CheckFailed
+from raftify.node.apply.volatile import CheckFailed, VolatileCalls
 from raftify.testing import FakeClock
 from tests.support import unknown_library
 
@@ -304,27 +304,59 @@ def test_a_migration_is_watched_for_longer():
         CallChecks(Long()).migrate()
 
 
-@pytest.mark.slow
-def test_the_first_entries_of_each_class_are_watched_and_later_ones_ever_more_rarely():
-    @dataclass
-    class Probe(DataclassStateMachine):
-        def apply(self, entry):
-            if entry == "bad":
-                time.time()
-            return sys.getprofile() is not None
+@dataclass
+class Probe(DataclassStateMachine):
+    def apply(self, entry):
+        if entry == "bad":
+            time.time()
+        return sys.getprofile() is not None
 
-    checks = CallChecks(Probe(), time.perf_counter, checks_all=False)
-    watched = [checks.apply("good") for _ in range(41_000)]
+
+class Traffic:
+    """Applies entries at a given rate, in virtual time."""
+
+    def __init__(self):
+        self.now = 0.0
+        self.checks = CallChecks(Probe(), lambda: self.now, checks_all=False)
+
+    def send(self, entry, count, *, per_second):
+        """Return for each entry whether it was watched, or "refused"."""
+        outcomes = []
+        for _ in range(count):
+            self.now += 1 / per_second
+            try:
+                outcomes.append(self.checks.apply(entry))
+            except CheckFailed:
+                outcomes.append("refused")
+        return outcomes
+
+
+@pytest.mark.slow
+def test_a_busy_class_is_watched_in_samples_and_a_quiet_one_always():
+    traffic = Traffic()
+    watched = traffic.send("good", 41_000, per_second=2000)
     assert all(watched[:1000])
-    assert 100 < sum(watched[21_000:]) < sum(watched[1000:21_000]) < 400
-    assert checks.apply(b"another class")
-    outcomes = []
-    for _ in range(1000):
-        try:
-            outcomes.append(checks.apply("bad"))
-        except CheckFailed:
-            outcomes.append("refused")
-    assert set(outcomes[300:]) == {"refused"}
+    assert 50 < sum(watched[21_000:]) < 150
+    assert traffic.send(b"another class", 1, per_second=2000) == [True]
+    assert all(traffic.send("good", 2000, per_second=5))
+
+
+@pytest.mark.slow
+def test_the_entries_after_a_mistake_are_watched():
+    traffic = Traffic()
+    traffic.send("good", 2000, per_second=2000)
+    assert set(traffic.send("bad", 1000, per_second=2000)[300:]) == {"refused"}
+
+
+@pytest.mark.slow
+def test_ten_busy_years_stay_within_the_limit_for_profile_functions(monkeypatch):
+    """The limit and the time are ten thousand times smaller than those of Python 3.13."""
+    monkeypatch.setattr("raftify.node.apply.checks._DOUBLING_INSTALLS", 40)
+    monkeypatch.setattr("raftify.node.apply.checks._SAVED_WATCHES", 1)
+    monkeypatch.setattr(VolatileCalls, "installs", 0)
+    watched = Traffic().send("good", 31_500, per_second=1)
+    assert VolatileCalls.installs < 800
+    assert any(watched[-1000:])
 
 
 def test_a_frozen_rejection_leaves_a_local_block():
