@@ -385,6 +385,9 @@ class SqliteStateMachine(StreamingStateMachine):
 
         return NoteOfAttributes(self, read)
 
+    def copy_result(self, result: Any) -> Any:
+        return result  # rows are copies already, and an object of an ORM must keep its session
+
     # -- queries ----------------------------------------------------------------------------
 
     @cached_property
