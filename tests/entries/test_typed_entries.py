@@ -5,6 +5,7 @@ tests/docs/pages/typed_calls.py checks their static types.
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -104,10 +105,10 @@ class Store(AbstractStateMachine):
         return self.items.get(query.key)
 
     def snapshot(self) -> bytes:
-        return b""
+        return pickle.dumps((self.items, self.wrong))
 
     def restore(self, data: bytes) -> None:
-        pass
+        self.items, self.wrong = pickle.loads(data)
 
 
 class AsyncStore(Store):

@@ -6,28 +6,38 @@ the harm. A note has copies of the attributes with data. Only after a change doe
 methods, on other instances:
 
 - After RejectEntry or a read, `snapshot` must give the same bytes as with the old attribute.
+- After an entry, `restore` must give the new attribute, and an undo must give the old one.
+
+Example: entry 7 changes `values` from `{}` to `{123: "a"}`. A second instance restores the JSON
+snapshot, and has `{"123": "a"}`. The older snapshot gives the right value, so entry 7 fails.
 
 Invariants:
 
+- A method that would leave the memory of the process, for example to open a file, is interrupted
+  before that step. After that, or after an exception, no check calls that method again.
 - The time of a note does not grow with the state, because a large state gets none.
 """
 
 from __future__ import annotations
 
 import sys
+from collections import Counter, deque
 from collections.abc import Callable, Generator, Hashable
 from contextlib import suppress
 from copy import deepcopy
 from datetime import date, time, timedelta
 from enum import Enum
 from inspect import iscoroutine
+from io import BytesIO
 from numbers import Number
-from types import NoneType
+from traceback import walk_stack
+from types import FrameType, NoneType
 from typing import Any, Final
 from uuid import UUID
 
 from raftify.errors.blocks import program_block
 from raftify.node.apply.machine_calls import run_to_end
+from raftify.node.apply.volatile import VolatileCalls
 from raftify.node.shared.call_records import FAILURES
 from raftify.state_machine import AbstractStateMachine, leaves_of, own_attributes, parts_of
 
@@ -45,10 +55,22 @@ _EXCLUDING_METHODS: Final = (
     "batch",  # no snapshot may run in that block
     "__del__",  # another instance would release its resources
 )
+#: The built-in functions of these modules and classes stay in memory, apart from `_LEAVING`.
+_MEMORY_MODULES: Final = frozenset(
+    {"abc", "builtins", "functools", "operator", "re", "sys", "thread", "typing"}
+    | {"bisect", "datetime", "decimal", "hashlib", "heapq", "math", "time"}
+    | {"binascii", "codecs", "json", "marshal", "msgspec", "orjson", "pickle", "struct", "zlib"}
+)
+_MEMORY_CLASSES: Final = (dict, list, set, deque, BytesIO)
+_LEAVING: Final = ("print", "sleep", "lock.acquire", "start_")
 
 
 class ApplyAgain(Exception):
     """The entry has not failed. The node undoes its batch, and applies it again."""
+
+
+class _LeavesMemory(BaseException):
+    """Interrupts a method. It is no `Exception`, so that the method does not catch it."""
 
 
 class SnapshotNotes:
@@ -66,7 +88,7 @@ class SnapshotNotes:
             for name, value in vars(type(machine)).items()
             if isinstance(value, _DATA) and not name.startswith("__")
         }
-        self._can_snapshot = all(
+        self._can_snapshot = self._can_restore = all(
             getattr(type(machine), name, None) is getattr(AbstractStateMachine, name, None)
             for name in _EXCLUDING_METHODS
         )
@@ -95,6 +117,35 @@ class SnapshotNotes:
             return changed[0]
         self._local.update(changed)
         return ""
+
+    def find_loss(self) -> str:
+        """Return a changed attribute that a restore gets wrong, and take its change back. Or ""."""
+        if not (self._can_restore and (changed := self._changed_since(self._noted))):
+            return ""
+        old, new = self._instance([]), self._instance(changed)
+        before, after = self._snapshot(old), self._snapshot(new)
+        if before is None or after is None:
+            return ""
+        histories = ([before], [after], [after, before])
+        first, restarted, undone = (self._restored(old, changed, each) for each in histories)
+        # The instances can share a global object, which these restores have then changed.
+        is_damaged = undone is None and after != self._snapshot(new) == self._snapshot(new)
+        if is_damaged or self._changed_since(self._noted) != changed:
+            self._can_restore = False
+            raise ApplyAgain
+        # A restore can put the change into another attribute, as when it merges a buffer.
+        others = self._noted.keys() - changed
+        if undone is None or not all(self._agree(name, first, restarted) for name in others):
+            return ""
+        lost = [
+            name
+            for name in changed
+            # A cache or a local counter differs from its restored value before the entry, too.
+            if self._agree(name, first, old)
+            and not (self._agree(name, restarted, new) and self._agree(name, undone, old))
+        ]
+        vars(self._machine).update({name: self._noted[name] for name in lost})
+        return lost[0] if lost else ""
 
     # -- attributes -------------------------------------------------------------------------
 
@@ -126,14 +177,22 @@ class SnapshotNotes:
             ]
         return []
 
-    def _meaning(self, value: Any) -> Hashable:
+    def _agree(self, name: str, *instances: object) -> bool:
+        """The order does not count, because a restore can sort keys or rebuild a heap."""
+        with suppress(Exception):
+            values = (getattr(each, name, None) for each in instances)
+            return len({self._meaning(value, has_order=False) for value in values}) == 1
+        return True
+
+    def _meaning(self, value: Any, *, has_order: bool = True) -> Hashable:
         """Return an object that is equal for equal data. A tuple means the same as a list."""
         if (parts := parts_of(value, self._machine)) is None:
             return value if value == value else "NaN"
-        meanings = tuple(self._meaning(part) for part in parts)
+        meanings = tuple(self._meaning(part, has_order=has_order) for part in parts)
         if isinstance(value, set | frozenset):
             return set, frozenset(meanings)
-        return isinstance(value, dict), meanings
+        content = meanings if has_order else frozenset(Counter(meanings).items())
+        return isinstance(value, dict), content
 
     # -- other instances --------------------------------------------------------------------
 
@@ -145,12 +204,50 @@ class SnapshotNotes:
         return instance
 
     def _snapshot(self, instance: AbstractStateMachine) -> bytes | None:
-        with suppress(*FAILURES):
-            result: Any = instance.snapshot()
-            if (
-                len(data := bytes(run_to_end(result) if iscoroutine(result) else result))
-                <= _SMALL_SNAPSHOT
-            ):
+        with suppress(*FAILURES, _LeavesMemory):
+            if len(data := bytes(_call_in_memory(instance.snapshot))) <= _SMALL_SNAPSHOT:
                 return data
         self._can_snapshot = False
         return None
+
+    def _restored(self, old: Any, changed: list[str], snapshots: list[bytes]) -> object:
+        """Return a new instance with the state of `old`, after a restore of each snapshot."""
+        if self._can_restore:
+            with suppress(*FAILURES, _LeavesMemory):
+                instance = _call_in_memory(type(old).decode, _call_in_memory(old.encode))
+                # `restore` can depend on the version, and on settings that `decode` does not know.
+                instance.cluster_version = old.cluster_version
+                instance.entry_index = old.entry_index
+                settings = {name: self._noted[name] for name in self._noted if name not in changed}
+                vars(instance).update(deepcopy(settings))
+                for data in snapshots:
+                    _call_in_memory(instance.restore, data)
+                return instance
+        self._can_restore = False
+        return None
+
+
+def _call_in_memory(method: Callable[..., Any], *arguments: object) -> Any:
+    """Return the result of a function or coroutine function. Raises `_LeavesMemory`."""
+    if sys.getprofile() is not None:
+        raise _LeavesMemory
+    VolatileCalls.installs += 1
+    sys.setprofile(_keep_in_memory)
+    try:
+        result = method(*arguments)
+        return run_to_end(result) if iscoroutine(result) else result
+    finally:
+        sys.setprofile(None)
+
+
+def _keep_in_memory(frame: FrameType, event: str, function: Any) -> None:
+    if event != "c_call" or isinstance(function.__self__, _MEMORY_CLASSES):
+        return
+    module = function.__module__ or type(function.__self__).__module__
+    is_known = module.partition(".")[0].lstrip("_") in _MEMORY_MODULES
+    if not is_known or function.__qualname__.startswith(_LEAVING):
+        # The garbage collector can finalize any object of the process during the method.
+        for caller, _ in walk_stack(frame):
+            if caller.f_code.co_name == "__del__" or caller.f_globals.get("__name__") == "weakref":
+                return
+        raise _LeavesMemory

@@ -16,6 +16,8 @@ import pytest
 import raftify
 from raftify import AbstractStateMachine, ApplyFailed, ConfigError, QueryFailed, RejectEntry
 from raftify.node.apply.checks import CallChecks
+from raftify.node.apply.failed_entries import FailedEntries
+from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated
 
 pytestmark = pytest.mark.slow
@@ -348,3 +350,155 @@ def test_a_large_state_gets_no_snapshot():
     bank.cents |= {f"user {number}": 0 for number in range(1000)}
     assert use(bank, 5) == 5
     assert calls == []
+
+
+# -- restores -----------------------------------------------------------------------------------
+
+
+class NumericKeys(WaitingBank):
+    """The store of raftify for Rust, with its own `encode` and `decode`."""
+
+    def add(self, name):
+        super().add(len(name))
+
+    def encode(self):
+        return json.dumps(self.cents).encode()
+
+    @classmethod
+    def decode(cls, data):
+        bank = cls()
+        bank.cents = json.loads(data)
+        return bank
+
+
+class Stubs(NumericKeys):
+    add = Bank.add
+
+    async def snapshot(self):
+        return b""
+
+    async def restore(self, data):
+        pass
+
+
+class Merges(Bank):
+    def restore(self, data):
+        self.cents.update(json.loads(data))
+
+
+class OmitsCounter(Bank):
+    count = 0
+
+    def add(self, name):
+        super().add(name)
+        self.count += 1
+
+
+class Sequence:
+    def __init__(self):
+        self.last = 0
+
+
+class OmitsObject(WithResources):
+    def __init__(self):
+        super().__init__()
+        self.sequence = Sequence()
+
+    def add(self, name):
+        self.sequence.last += 1
+
+
+class RestoresSetAsList(Bank):
+    def __init__(self):
+        super().__init__()
+        self.names = []
+
+    def add(self, name):
+        self.names = {*self.names, name}
+
+    def snapshot(self):
+        return json.dumps([self.cents, sorted(self.names)]).encode()
+
+    def restore(self, data):
+        self.cents, self.names = json.loads(data)
+
+
+@pytest.mark.parametrize(
+    ("machine", "name"),
+    [
+        (NumericKeys, "cents"),
+        (Stubs, "cents"),
+        (Merges, "cents"),
+        (OmitsCounter, "count"),
+        (OmitsObject, "sequence"),
+        (RestoresSetAsList, "names"),
+    ],
+)
+@simulated(0)
+async def test_a_change_that_a_restore_gets_wrong_fails_each_time(cluster, machine, name):
+    leader = await begin(cluster, machine)
+    for _ in range(2):
+        with pytest.raises(ApplyFailed, match=f"`self.{name}`"):
+            await leader.raft.propose(b"bob")
+    assert await cents_of(cluster) == [{"ann": 100}] * 3
+
+
+@pytest.mark.parametrize("has_decode", [False, True])
+def test_no_check_touches_a_file(tmp_path, has_decode):
+    class WritesFile(Bank):
+        def restore(self, data):
+            super().restore(data)
+            with suppress(Exception):
+                (tmp_path / "state").write_bytes(data)
+
+        if has_decode:
+            decode = NumericKeys.__dict__["decode"]
+
+    assert use(WritesFile(), 5) == 5
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_no_check_starts_a_thread():
+    started = []
+
+    class Threaded(Bank):
+        def __init__(self):
+            super().__init__()
+            self.thread = threading.Thread(target=started.append, args=[self])
+            self.thread.start()
+            self.thread.join()
+
+    bank = Threaded()
+    assert use(bank, 5) == 5
+    assert started == [bank]
+
+
+@pytest.mark.parametrize("is_attribute", [False, True])
+@simulated(0)
+async def test_a_state_in_a_global_object_survives_the_check(cluster, is_attribute):
+    cents = {}
+
+    class Global(Bank):
+        def __init__(self):
+            self.cents = cents if is_attribute else {}
+
+        def add(self, name):
+            cents[name] = self.cents[name] = self.cents.get(name, 0) + 1
+
+        def snapshot(self):
+            return json.dumps(cents).encode()
+
+        def restore(self, data):
+            cents.clear()
+            if not is_attribute:
+                time.sleep(0)  # this interrupts the restore of a second instance
+            cents.update(json.loads(data))
+            self.cents = cents if is_attribute else dict(cents)
+
+    cluster.make_machine = Global
+    await cluster.start(1, first_leader=1)
+    leader = await cluster.leader()
+    for _ in range(3):
+        await leader.raft.propose(b"bob")
+    assert cents == {"bob": 3}
+    assert inside(leader).part(FailedEntries).count == 0

@@ -39,6 +39,9 @@ class Big(Tally):
             self.size_bytes = int(data[5:])
         return await super().apply(data)
 
+    def note_state(self, request: object) -> None:
+        """Its attributes are small, so a check would take a further large snapshot."""
+
     def header(self) -> bytes:
         return json.dumps([self.order, self.counts, self.size_bytes]).encode() + b"\n"
 
