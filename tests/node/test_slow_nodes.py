@@ -17,6 +17,7 @@ from raftify.errors import (
     NoLeader,
     OutcomeUnknown,
     Overloaded,
+    ProposalDropped,
     ProposalTooLarge,
     RaftifyError,
 )
@@ -188,7 +189,7 @@ async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluste
         outcomes.append(await propose_many(leader, 100, size=5000, timeout=0.5))
         await asyncio.sleep(1)
     assert {outcome for batch in outcomes for outcome in batch} <= {
-        Overloaded.__name__, DeadlineExceeded.__name__, NoLeader.__name__
+        Overloaded.__name__, DeadlineExceeded.__name__, NoLeader.__name__, ProposalDropped.__name__
     }  # fmt: skip
     assert inside(leader).storage.last_index() - last <= 100_000 // 5000 + 1
     leader.raft.admin.runtime_config.tick = True
@@ -201,6 +202,7 @@ async def test_the_log_of_an_isolated_leader_is_bounded(cluster: SimulatedCluste
 @simulated(raft_config=SMALL_LIMITS)
 async def test_large_proposals_leave_room_for_small_ones(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
+    await propose_many(leader, 100, size=10)  # the caller's window grows
     cluster.network.isolate(leader.name)
     assert Overloaded.__name__ in await propose_many(leader, 30, size=4990, timeout=0.5)
     assert list(await propose_many(leader, 1, size=900, timeout=0.5)) == [DeadlineExceeded.__name__]
