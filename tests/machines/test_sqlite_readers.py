@@ -244,3 +244,27 @@ thread.start()
 begun.wait()
 {end}"""
     subprocess.run([sys.executable, "-c", program], check=True, timeout=30, capture_output=True)
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_view_does_not_inherit_the_state_of_an_unknown_cursor(is_interrupted: bool) -> None:
+    with closing(Sql()) as machine:
+        fill(machine, 2)
+        view = machine.open_view()
+        unfinished = view.run(lambda: sqlite3.Cursor(machine.db).execute("SELECT * FROM t"))
+        if is_interrupted:
+            view.interrupt()
+        view.close()
+        fill(machine, 1)
+        with closing(machine.open_view()) as view:
+            assert view.run(lambda: machine.db.execute(COUNT).fetchone()) == (4,)
+        unfinished.close()
+
+
+def test_a_thread_does_not_keep_the_state_of_an_unknown_cursor() -> None:
+    with closing(Sql()) as machine:
+        fill(machine, 2)
+        unfinished = sqlite3.Cursor(machine.db).execute("SELECT * FROM t")
+        fill(machine, 1)
+        assert machine.db.execute(COUNT).fetchone() == (4,)
+        assert len(unfinished.fetchall()) == 3

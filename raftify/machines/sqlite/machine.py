@@ -187,7 +187,9 @@ class SqliteStateMachine(StreamingStateMachine):
             return (self._open_file or self._file).writer
         file = self._file
         view = RUNNING.view
-        return view.db if view is not None and view.machine is self else file.readers.of_thread()
+        if view is not None and view.machine is self:
+            return view.db
+        return file.readers.of_thread(file.transactions.stored_index)
 
     def configure(self, db: sqlite3.Connection) -> None:
         """Prepare a new connection, for example with `row_factory` or `create_function`.
@@ -398,8 +400,9 @@ class SqliteStateMachine(StreamingStateMachine):
     def open_view(self) -> StateView:
         values = {name: getattr(self, name) for name in _OF_THE_STATE}
         file = self._file
+        index = file.transactions.stored_index
         with self._finding_damage():
-            return View(file.readers, self, values, partial(self._raise_if_damaged, file))
+            return View(file.readers, index, self, values, partial(self._raise_if_damaged, file))
 
     def interrupt_reads(self) -> None:
         if (file := self._open_file) is not None:

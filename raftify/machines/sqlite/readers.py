@@ -6,7 +6,13 @@
 A view keeps its state with an unfinished SELECT, and not with BEGIN. SQLite forgets an interruption
 when no statement runs. With that SELECT, the interruption also ends each later statement.
 
-Invariant: there are no more connections for views than views that were open at the same time.
+An unfinished statement of the program keeps an old state, too. A connection does not know a cursor
+from `sqlite3.Cursor(db)`, so it cannot end that statement.
+
+Invariants:
+
+- A connection is used again only if it sees the index of the last commit.
+- There are no more connections for views than views that were open at the same time.
 """
 
 from __future__ import annotations
@@ -57,9 +63,9 @@ class Readers:
         self._of_views = set[Connection]()
         self._idle: list[Connection] = []
 
-    def of_thread(self) -> Connection:
-        """Return the connection of the current thread."""
-        local, changes = self._local, self.changes
+    def of_thread(self, index: int) -> Connection:
+        """Return the connection of the current thread. `index` is that of the last commit."""
+        local, changes = self._local, (self.changes, index)
         db: Connection | None = getattr(local, "db", None)
         # Outside of the calls of a node, SQLite keeps its own date functions, which are faster.
         has_time = CURRENT_SOURCE.get() is not NO_SOURCE
@@ -67,7 +73,7 @@ class Readers:
         if (
             db is None
             or db.has_cluster_time != has_time
-            or (local.changes != changes and db.cursors)
+            or (local.changes != changes and (db.cursors or not _sees(db, index)))
         ):
             db = local.db = self._connect(has_time)
             db.is_shared_reader = True
@@ -81,11 +87,12 @@ class Readers:
         local.changes = changes
         return db
 
-    def take(self) -> Connection:
-        """Return a connection for a view, until `give_back`."""
+    def take(self, index: int) -> Connection:
+        """Return a connection for a view of the last commit, `index`, until `give_back`."""
         with self._lock:
             db = self._idle.pop() if self._idle else None
-        db = db or self._connect(True)  # noqa: FBT003 - a Callable has no keywords
+        if db is None or not _sees(db, index):
+            db = self._connect(True)  # noqa: FBT003 - a Callable has no keywords
         db.is_shared_reader = True
         db.is_too_old, db.read_start = False, time.monotonic()
         with self._lock:
@@ -119,10 +126,19 @@ class Readers:
                     db.interrupt()
 
 
+def _sees(db: Connection, index: int) -> bool:
+    """Return True if the next statement of `db` reads the state of the entry `index`."""
+    try:
+        return db.own("SELECT applied FROM _raftify") == [(index,)]
+    except sqlite3.Error:  # an unfinished statement also keeps an interruption
+        return False
+
+
 class View:
     """The state of the last commit. It implements `StateView`.
 
     Args:
+        index: the index of that commit.
         on_error: sees each exception of a query, and can raise another one.
 
     Attributes:
@@ -133,6 +149,7 @@ class View:
     def __init__(
         self,
         readers: Readers,
+        index: int,
         machine: object,
         values: dict[str, Any],
         on_error: Callable[[Exception], None],
@@ -140,7 +157,7 @@ class View:
         self._on_error = on_error
         self.machine = machine
         self.values = values
-        self.db = readers.take()
+        self.db = readers.take(index)
         self._readers = readers
         #: Keeps a late `interrupt` away from the next view of the connection.
         self._lock = threading.Lock()
