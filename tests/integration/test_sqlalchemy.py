@@ -633,3 +633,26 @@ def test_a_file_with_a_revision_of_alembic_is_adopted_and_migrated(tmp_path):
     Adopting.schema = (tmp_path / "db-schema.sql").read_text()
     assert Adopting(tmp_path / "db").apply(b"") == [(1, 2, "b")]
     assert Adopting().apply(b"") == []
+
+
+def test_a_read_and_a_migration_can_reflect_all_tables_but_not_change_that_of_raftify():
+    class Users(SqlAlchemyStateMachine):
+        schema = "CREATE TABLE users (name TEXT); INSERT INTO users VALUES ('ann')"
+        machine_version = 2
+        table = "users"
+
+        def apply(self, _entry):
+            pass
+
+        def migrate(self):
+            with self.engine.begin() as db:
+                (metadata := sa.MetaData()).reflect(db)
+                db.execute(metadata.tables[self.table].delete())
+
+    machine = Users()
+    (metadata := sa.MetaData()).reflect(machine.engine)
+    assert metadata.tables["users"].columns.keys() == ["name"]
+    assert machine.db.execute("SELECT * FROM users").fetchall() == []
+    Users.table = "_raftify"
+    with pytest.raises(RejectEntry, match="_raftify"):
+        Users().applied_index()

@@ -78,6 +78,7 @@ REFUSED: list[Step] = [
     "CREATE VIRTUAL TABLE temp.x USING fts5(a)", "ANALYZE", "PRAGMA optimize",
     "PRAGMA case_sensitive_like = 1", "PRAGMA Writable_Schema = 1",
     "SELECT * FROM pragma_page_count", "SELECT * FROM pragma_database_list", "SELECT * FROM dbstat",
+    "PRAGMA table_info(_raftify)",  # an old log can have such a rejected entry
     "DELETE FROM _raftify", "DROP TABLE _RAFTIFY", "ALTER TABLE _raftify RENAME TO x",
     "CREATE TRIGGER x INSERT ON _raftify BEGIN SELECT RAISE(IGNORE); END",
     "INSERT INTO t VALUES (9, 'one')", "INSERT OR ROLLBACK INTO t VALUES (9, 'one')",
@@ -578,10 +579,17 @@ def test_a_new_database_equals_a_migrated_one_and_keeps_the_rows_of_a_rebuilt_ta
     assert machine.run("DELETE FROM parents", "SELECT * FROM children") == []
 
 
-@pytest.mark.parametrize("last_step", ["no SQL", "DELETE FROM parents", "SELECT random()"])
-def test_a_failed_step_undoes_all_steps(last_step: str) -> None:
+@pytest.mark.parametrize(
+    ("last_step", "error"),
+    [
+        ("no SQL", sqlite3.Error),
+        ("DELETE FROM parents", ConfigError),
+        ("SELECT random()", RejectEntry),
+    ],
+)
+def test_a_failed_step_undoes_all_steps(last_step: str, error: type[Exception]) -> None:
     machine, switch = upgraded(last_step)
-    with pytest.raises((sqlite3.Error, RejectEntry)):
+    with pytest.raises(error):
         switch()
     assert (machine.dump(), machine.applied_index()) == (Shop().dump(), 5)
     with pytest.raises(RejectEntry, match="FOREIGN KEY"):

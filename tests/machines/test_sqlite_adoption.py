@@ -81,7 +81,7 @@ def test_a_refused_file_keeps_its_bytes(
     tmp_path: Path, mode: str, kind: Any, change: str, text: str
 ) -> None:
     before = bring(tmp_path / "db", f"PRAGMA journal_mode = {mode}; {TABLES}; {ROWS}; {change}")
-    with pytest.raises((ConfigError, sqlite3.IntegrityError), match=text):
+    with pytest.raises(ConfigError, match=text):
         kind(tmp_path / "db").applied_index()
     (tmp_path / "db-schema.sql").unlink(missing_ok=True)
     assert {each.name: each.read_bytes() for each in tmp_path.iterdir()} == {"db": before}

@@ -416,16 +416,19 @@ class Connection(sqlite3.Connection):
         self.has_compiled_ddl |= action in _DDL
         names = [(first or "").lower(), (second or "").lower()]
         is_outside = action == sqlite3.SQLITE_TRANSACTION or not self.in_transaction
+        is_apply = self.is_for_entries and not self.is_migrating
         if self.is_for_entries and is_outside:
             self.refusal = "BEGIN, COMMIT or `with db`, because raftify has begun a transaction"
         elif action == sqlite3.SQLITE_ATTACH or (action, schema) == (sqlite3.SQLITE_INSERT, "temp"):
             self.refusal = "ATTACH or temporary tables, because no snapshot contains them"
-        elif action == sqlite3.SQLITE_PRAGMA and "_raftify" not in names:
+        # `MetaData.reflect` describes each table. Earlier releases have rejected an entry that
+        # describes `_raftify`, and a replay must do the same.
+        elif action == sqlite3.SQLITE_PRAGMA and not (is_apply and "_raftify" in names):
             return self._authorize_pragma(names[0], second, schema)
         elif action == sqlite3.SQLITE_ANALYZE or _TABLES_OF_THE_FILE.intersection(names):
             self.refusal = "ANALYZE or tables about the file, because they differ between members"
         elif action != sqlite3.SQLITE_READ and "_raftify" in names:
-            self.refusal = "the table `_raftify`"
+            self.refusal = "the table `_raftify`: name only your own tables"
         else:
             return sqlite3.SQLITE_OK
         return sqlite3.SQLITE_DENY

@@ -526,4 +526,5 @@ def _raise_real_cause(file: DatabaseFile, error: BaseException) -> None:
             raise db.ending from None
     refusal = db.refusal or getattr(error, "refusal", "")
     if isinstance(error, sqlite3.DatabaseError) and refusal:
-        raise RejectEntry(f"`apply` and `migrate` must not use {refusal}") from error
+        rejection = RejectEntry(f"`apply` and `migrate` must not use {refusal}")
+        raise rejection.with_traceback(error.__traceback__) from error  # it has the program's line

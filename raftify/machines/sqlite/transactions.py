@@ -210,7 +210,7 @@ class Transactions:
         broken = self._broken_keys()
         if broken.total() > self._broken_before.total():
             table = min(broken - self._broken_before)
-            raise sqlite3.IntegrityError(f"`migrate` has broken a foreign key of {table}")
+            raise ConfigError(f"`migrate` has broken a foreign key of {table}")
         self.end_entry()
         self._end_migration()
         self._db.note_schema()
