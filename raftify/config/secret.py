@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Final, TypeAlias
 
+from raftify.config.load import SHELL_SYNTAX
 from raftify.config.tls import CONFIDENTIAL, DOMAIN, ROLE_DOMAINS, SECRET_PREFIX, TlsConfig
 from raftify.errors import ConfigError
 from raftify.errors.arguments import user_path
@@ -92,6 +93,8 @@ def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
 
 def _problem(secret: Secret) -> str:
     """Return what is wrong with `secret`, as the end of a sentence; "" if it is valid."""
+    if secret.startswith(("'", '"', "#", "$")):
+        return SHELL_SYNTAX
     if not secret.startswith(SECRET_PREFIX):
         if os.path.isfile(secret):  # noqa: PTH113 - pathlib raises for a long name, and shows it
             return "is the path of a file: pass its content, or set RAFTIFY_SECRET_FILE to the path"

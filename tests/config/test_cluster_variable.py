@@ -8,7 +8,8 @@ import pytest
 
 from raftify import Config, LmdbStorage, MemStorage, Raft, create_client
 from raftify.cli.main import make_parser
-from raftify.errors import StorageIdentityMismatch, TransportError
+from raftify.config.secret import generate_secret
+from raftify.errors import ConfigError, StorageIdentityMismatch, TransportError
 from tests.support.inspection import inside
 from tests.support.machines import Tally
 from tests.support.ports import free_address
@@ -60,3 +61,29 @@ async def test_a_node_takes_the_name_unless_its_log_has_the_default(
     monkeypatch.setenv("RAFTIFY_CLUSTER_ID", "bank")
     with pytest.raises(StorageIdentityMismatch):
         await name_after_start(tmp_path / "new", address)
+
+
+@pytest.mark.parametrize("name", ['"shop"', "'shop'", "shop # prod", "${STACK}", "shop-$STACK"])
+@pytest.mark.parametrize("create_config", [Config, Config.load])
+def test_no_new_log_gets_a_name_with_the_syntax_of_a_shell(name, create_config, monkeypatch):
+    monkeypatch.setenv("RAFTIFY_CLUSTER_ID", name)
+    with pytest.raises(ConfigError, match="--env-file"):
+        Raft.bootstrap(1, free_address(), MemStorage(), Tally(), create_config())
+
+
+@pytest.mark.slow
+async def test_a_log_keeps_a_name_with_quotes(tmp_path, monkeypatch):
+    address, config = free_address(), Config(cluster_id='"shop"')
+    async with Raft.bootstrap(1, address, LmdbStorage.create(tmp_path), Tally(), config) as raft:
+        await raft.ready()
+    monkeypatch.setenv("RAFTIFY_CLUSTER_ID", '"shop"')
+    assert await name_after_start(tmp_path, address) == '"shop"'
+
+
+@pytest.mark.parametrize("template", ['"%s"', "'%s'", "%s # prod", "${SECRET:-%s}"])
+def test_a_secret_with_the_syntax_of_a_shell_needs_no_new_one(template):
+    secret = generate_secret()
+    with pytest.raises(ConfigError, match="--env-file") as caught:
+        Config.load(environment={"RAFTIFY_SECRET": template % secret})
+    assert "raftify-cli secret" not in str(caught.value)
+    assert secret[-20:] not in str(caught.value)
