@@ -117,9 +117,9 @@ class TlsConfig:
     require_client_cert: bool = True
     server_name_override: str = ""
     node_name: str = ""
-    admin_names: tuple[str, ...] = ()
-    client_names: tuple[str, ...] = ()
-    read_only_names: tuple[str, ...] = ()
+    admin_names: tuple[str, ...] | list[str] = ()
+    client_names: tuple[str, ...] | list[str] = ()
+    read_only_names: tuple[str, ...] | list[str] = ()
 
     def __post_init__(self) -> None:
         for name in ("directory", *_FILES):
@@ -129,6 +129,9 @@ class TlsConfig:
             elif str(path).strip() not in ("", _HIDDEN):
                 with suppress(ConfigError, TypeError):  # `problems` reports it
                     object.__setattr__(self, name, user_path(name, path))
+        for name in _ROLE_SETTINGS:
+            if isinstance(patterns := getattr(self, name), list):
+                object.__setattr__(self, name, tuple(patterns))
         if self.directory and isinstance(self.directory, str | Path):
             defaults = {
                 **{name: Path(self.directory, file) for name, file in _FILES.items()},
@@ -217,6 +220,8 @@ class TlsConfig:
             ]
         if self.node_name and len(self.machines_in(names)) != 1:
             required = f"exactly one DNS name of the form {self.node_name!r}"
+            if self.server_name_override in names:
+                required += " besides server_name_override, which all nodes have in common"
         elif self.server_name_override not in ("", *names):
             required = f"the DNS name {self.server_name_override!r}"
         else:
@@ -279,7 +284,7 @@ class TlsConfig:
         for setting in _ROLE_SETTINGS:
             given: object = getattr(self, setting)
             if not isinstance(given, tuple):
-                problems.append(f"{setting} must be a tuple of DNS names, not {given!r:.60}")
+                problems.append(f"{setting} must be a list of DNS names, not {given!r:.60}")
                 continue
             problems += [
                 f"{setting} must contain DNS names, not {name!r:.60}"

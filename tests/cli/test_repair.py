@@ -401,6 +401,12 @@ def test_a_restore_exceeds_all_known_terms(run: Run) -> None:
     assert run(RESTORE, {}, a=EMPTY, b=EMPTY) == (0, "3000000000\n")
 
 
+def test_the_history_can_have_blank_lines(run: Run) -> None:
+    Path("backup").write_bytes(sample(index=9))
+    Path("history").write_text(f"\n{json.dumps(asdict(log(1, node_term=77)))}\r\n \n\n")
+    assert run(RESTORE, {}, a=EMPTY, b=EMPTY) == (0, "77\n")
+
+
 def test_only_the_data_of_a_stopped_node_is_set_aside(run: Run, tmp_path: Path) -> None:
     data, command = tmp_path / "data", "set-aside data"
     code, output = run(command, {})

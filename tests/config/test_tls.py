@@ -157,8 +157,8 @@ def test_expired_certificate(authority: Authority) -> None:
             {"node_name": "node-{name}", "require_client_cert": False},
             "node_name requires require_client_cert",
         ),
-        ({"admin_names": ["operator"]}, "admin_names must be a tuple of DNS names"),
-        ({"admin_names": "operator"}, "admin_names must be a tuple of DNS names"),
+        ({"admin_names": [7]}, "admin_names must contain DNS names"),
+        ({"admin_names": "operator"}, "admin_names must be a list of DNS names"),
         ({"admin_names": ("op erator",)}, "admin_names must contain DNS names, not 'op erator'"),
         ({"admin_names": (7,)}, "admin_names must contain DNS names, not 7"),
         ({"admin_names": ("operator",)}, "admin_names requires node_name"),
@@ -196,3 +196,18 @@ def test_private_keys_appear_in_no_text(authority: Authority, setting: str) -> N
             Config.load(environment={f"RAFTIFY_TLS__{setting.upper()}": key})
         texts += [repr(tls), str(given.value), str(loaded.value)]
     assert not [text for text in texts if body[12:24] in text or encoded[60:72] in text]
+
+
+@pytest.mark.parametrize("setting", ["admin_names", "client_names", "read_only_names"])
+def test_the_names_of_a_role_can_be_a_list(authority, setting):
+    given, expected = (
+        Config(tls=authority.tls("node", node_name="{name}.raft", **{setting: kind(["a.app"])}))
+        for kind in (list, tuple)
+    )
+    assert given.tls == expected.tls
+
+
+def test_the_common_name_of_the_nodes_names_no_machine(authority):
+    tls = authority.tls("node", node_name="{name}.raft", server_name_override="node-1.raft")
+    (fault,) = tls.problems_for_node()
+    assert "server_name_override" in fault
