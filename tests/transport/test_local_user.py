@@ -13,7 +13,7 @@ import pytest
 
 from raftify import Config, MemStorage, Raft, create_client
 from raftify.config.secret import generate_secret
-from raftify.errors import PermissionDenied
+from raftify.errors import ConfigError, PermissionDenied
 from raftify.peers import Address
 from raftify.transport.incoming import local_user
 from raftify.transport.incoming.local_user import check_local_user
@@ -99,3 +99,15 @@ async def test_a_secret_or_insecure_admits_other_users(
         create_client(address, config=config) as client,
     ):
         assert await client.propose(b"other") == b"other:1"
+
+
+@pytest.mark.parametrize("answer", [OSError(93, "Protocol not supported"), [None]])
+async def test_without_sock_diag_only_a_protected_or_insecure_node_starts(answer, monkeypatch):
+    monkeypatch.setattr(local_user, "_owner", Mock(side_effect=answer))
+    address = free_address()
+    with pytest.raises(ConfigError, match="RAFTIFY_INSECURE=1"):
+        async with Raft.bootstrap(1, address, MemStorage(), Tally()):
+            pass
+    monkeypatch.setenv("RAFTIFY_INSECURE", "1")
+    async with Raft.bootstrap(1, address, MemStorage(), Tally()), create_client(address) as client:
+        assert await client.propose(b"own") == b"own:1"

@@ -26,9 +26,11 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import unquote
 
-from raftify.errors import PermissionDenied
+from raftify.errors import ConfigError, PermissionDenied
 from raftify.peers import Address
 
+#: The kernel completes a connection on loopback at once, unless a firewall drops it.
+_CONNECT_SECONDS: Final = 1.0
 #: Values from the headers of Linux that the module `socket` lacks.
 _NETLINK_SOCK_DIAG: Final = 4
 _SOCK_DIAG_BY_FAMILY: Final = 20
@@ -61,6 +63,32 @@ def check_local_user(peer: str, listeners: Iterable[Address]) -> None:
             "caller as that user, or give the cluster a secret. To serve all users, start the node "
             "with insecure=True or --insecure. See docs/operations/security.md"
         )
+
+
+def check_kernel_names_users(own_address: Address) -> None:
+    """Raise ConfigError if `check_local_user` would refuse each call to the `IP:port` of a node.
+
+    A kernel without the module for TCP answers as it does for an unknown socket. So this function
+    asks about a real connection, on a port of its own.
+    """
+    host = own_address.host
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        with (
+            socket.create_server((host.strip("[]"), 0), family=family) as server,
+            socket.create_connection(server.getsockname()[:2], _CONNECT_SECONDS) as caller,
+        ):
+            source, target = (Address(f"{host}:{end.getsockname()[1]}") for end in (caller, server))
+            if _owner(source, target) is not None:
+                return
+        observed = "it finds no socket"
+    except OSError as error:
+        observed = str(error)
+    raise ConfigError(
+        f"the kernel does not name the user of a caller (sock_diag: {observed}), so a node without "
+        "a secret would refuse each call. Give the cluster a secret. To serve all users of this "
+        "machine or sandbox, pass insecure=True or --insecure, or run `export RAFTIFY_INSECURE=1`"
+    )
 
 
 def _owner(source: Address, target: Address) -> int | None:
