@@ -3,6 +3,9 @@
 They are in a page of shared memory. So a write needs no system call, and no disk can delay it. An
 unsynced file on a disk would not do: after a fault of the disk, it could return with older numbers.
 This page has the last numbers, or it is missing.
+
+A container can have the folder of shared memory on a disk, where a file survives a restart. So the
+name of the file depends on the id of the boot.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from typing import Final, NamedTuple, cast
 #: The number of unsigned 64-bit integers in a note.
 NOTE_LENGTH: Final = 512
 _FOLDER: Final = Path("/dev/shm")  # noqa: S108 - `open_live_note` checks the owner
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _NOTE_BYTES: Final = 8 * NOTE_LENGTH
 
 
@@ -32,20 +36,21 @@ class LiveNote(NamedTuple):
 
 
 def open_live_note(key: str) -> LiveNote | None:
-    """Open or create the note for `key`. Return None if this machine has no memory for it.
+    """Open or create the note for `key`. Return None if this machine has no memory or no boot id.
 
     Args:
         key: contains a secret, so that other users of the machine cannot predict the file's name.
     """
     if sys.platform != "linux":
         return None
-    path = _FOLDER / f"raftify-{sha256(os.fsencode(key)).hexdigest()[:32]}"
 
     def delete() -> None:
         with suppress(OSError):
             path.unlink()
 
     with suppress(OSError):
+        name = sha256(_BOOT_ID.read_bytes() + os.fsencode(key)).hexdigest()[:32]
+        path = _FOLDER / f"raftify-{name}"
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         try:
             if os.fstat(descriptor).st_uid == os.geteuid():

@@ -44,3 +44,15 @@ def test_there_is_no_note_in_an_unusable_place(fault, tmp_path, monkeypatch):
     else:
         monkeypatch.setattr(os, "geteuid", lambda: file.stat().st_uid + 1)
     assert open_live_note("key") is None
+
+
+def test_a_note_on_a_disk_belongs_to_one_boot(tmp_path, monkeypatch):
+    boot_id = tmp_path / "boot_id"
+    monkeypatch.setattr(live_note, "_FOLDER", tmp_path)
+    monkeypatch.setattr(live_note, "_BOOT_ID", boot_id)
+    assert open_live_note("key") is None
+    boot_id.write_text("first")
+    open_live_note("key").numbers[0] = 7
+    assert open_live_note("key").numbers[0] == 7
+    boot_id.write_text("second")
+    assert not any(open_live_note("key").numbers)
