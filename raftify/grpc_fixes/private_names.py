@@ -1,8 +1,8 @@
 """The private names of grpcio that the workarounds use.
 
-Any release of grpcio can remove such a name, so pyproject.toml allows only the tested releases. A
-program can still install another one. So each workaround takes its name from here, and does nothing
-if the name is missing. A node then starts with one warning, and a test fails.
+Any release of grpcio can remove such a name, but a limit for its version would block its security
+fixes. So each workaround takes its name from here, and does nothing if the name is missing. A node
+then starts with one warning, and a test fails.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import sys
+import tomllib
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -11,15 +13,28 @@ import pytest
 import raftify
 from raftify import Config, create_client
 from raftify.grpc_fixes import grpc_forks, poller, wakeups
-from raftify.grpc_fixes.private_names import FACTORIES, PRIVATE_NAMES, THREADING
+from raftify.grpc_fixes.private_names import CORE_MODULE, FACTORIES, PRIVATE_NAMES, THREADING
 from raftify.grpc_fixes.writes import direct_write_of
-from raftify.transport.connection.channel import Dialer
+from raftify.transport.connection.channel import Dialer, channel_options, server_options
 from tests.support.local_cluster import LocalCluster
 from tests.transport.fakes import PATIENCE, Machines
 
 
 def test_grpcio_has_each_private_name() -> None:
     assert [each for each in PRIVATE_NAMES if not each.exists()] == []
+
+
+def test_no_dependency_has_a_cap_that_blocks_its_security_fixes() -> None:
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    assert [each for each in project["dependencies"] if re.search("<|==|~=", each)] == []
+
+
+@pytest.mark.slow
+def test_grpcio_has_each_option() -> None:
+    """It silently ignores an unknown one."""
+    library = Path(sys.modules[CORE_MODULE].__file__).read_bytes()
+    names = [name for name, _ in (*server_options(Config()), *channel_options(Config()))]
+    assert [name for name in names if name.encode() not in library] == []
 
 
 @pytest.mark.slow
