@@ -30,6 +30,7 @@ import msgspec
 from raftify.entries.schema import TIME_TYPES, Schema, SchemaCheck, Shape, is_plain_list, shapes_in
 from raftify.entries.values import PLAIN, inner_values
 from raftify.errors.arguments import short_repr
+from raftify.errors.text import SAME_ZONES
 
 _TIMES: Final = (datetime, time)
 #: The scalars that plain JSON values do not describe. A `float` would lose digits of a `Decimal`.
@@ -156,7 +157,7 @@ def _time_in(shape: Shape, value: Any) -> Any:
         zone = ZoneInfo(key)
     except (KeyError, OSError, ValueError, ImportError) as error:
         raise ZoneError(
-            f"the time zone {key!r:.60} is unknown on this machine: install or update `tzdata`"
+            f"the time zone {key!r:.60} is unknown on this machine: {SAME_ZONES}"
         ) from error
     # In the hour that a zone repeats, only the offset tells which of the two times is meant.
     for fold in (0, 1):
@@ -165,5 +166,5 @@ def _time_in(shape: Shape, value: Any) -> Any:
             return local
     raise ZoneError(
         f"the rules of this machine for the time zone {key!r:.60} do not allow the offset "
-        f"{written:%z}: give all members and callers the same version of `tzdata`"
+        f"{written:%z}: {SAME_ZONES}"
     )

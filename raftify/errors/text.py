@@ -18,6 +18,11 @@ _MAX_LOG_BYTES: Final = 4000
 #: Stands for the caller's timeout in a message; see `raftify.errors.timeouts`. It consists of plain
 #: words, because clients in other languages show the message without replacing it.
 IN_TIME: Final = "within the timeout"
+#: The next step if machines have different time zones.
+SAME_ZONES: Final = (
+    "install the same version of `tzdata` with pip for all members and callers, and start them "
+    "with an empty PYTHONTZPATH, because Python otherwise prefers the zones of the system"
+)
 
 
 def printable(text: str) -> str:

@@ -18,6 +18,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from raftify.errors import ConfigError, UnsupportedSnapshot
+from raftify.errors.text import SAME_ZONES
 
 #: An `int` is plain, too, if it is below `INT_LIMIT`. Python refuses the decimal text of a huge
 #: one.
@@ -69,7 +70,7 @@ def _join_zone(parts: list[Any]) -> ZoneInfo:
         return ZoneInfo(parts[0])
     except KeyError as error:
         raise UnsupportedSnapshot(
-            f"the time zone {parts[0]!r:.60} is unknown on this machine: install or update `tzdata`"
+            f"the time zone {parts[0]!r:.60} is unknown on this machine: {SAME_ZONES}"
         ) from error
 
 

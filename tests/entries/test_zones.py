@@ -3,9 +3,15 @@
 import asyncio
 import json
 import logging
+import os
+import re
+import subprocess
+import sys
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
+from importlib.resources import files
+from pathlib import Path
 from typing import Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo
 
@@ -145,8 +151,30 @@ def test_a_zone_that_a_member_cannot_load_is_refused_in_the_caller() -> None:
 
 @pytest.mark.parametrize("name", ["Mars/Olympus", "Europe", "../UTC", "/UTC", "", "Asia/Tokyo"])
 def test_an_unknown_zone_or_another_offset_is_an_error_with_its_name(name: str) -> None:
-    with pytest.raises(ZoneError, match=repr(name)):
+    with pytest.raises(ZoneError, match=f"{name!r}.*PYTHONTZPATH"):
         release(datetime).decode(data_of(TEXT.replace("Europe/Berlin", name)))
+
+
+@pytest.mark.slow
+def test_with_the_variable_of_the_image_the_package_wins_over_the_system(tmp_path) -> None:
+    pytest.importorskip("tzdata")
+    image = (Path(__file__).parents[2] / "deploy/container/Containerfile").read_text()
+    assert re.search(r"pip install .* tzdata", image)
+    [path] = re.findall(r"(?m)^ENV PYTHONTZPATH=(.*)", image)
+    # This version of the package gives Berlin the rules of Tokyo.
+    folder = tmp_path / "tzdata/zoneinfo/Europe"
+    folder.mkdir(parents=True)
+    for package in folder, *folder.parents[:2]:
+        (package / "__init__.py").touch()
+    (folder / "Berlin").write_bytes((files("tzdata") / "zoneinfo/Asia/Tokyo").read_bytes())
+    program = f"""if True:
+        from dataclasses import make_dataclass
+        from datetime import datetime
+        from raftify import AbstractLogEntry
+        At = make_dataclass("At", [("value", datetime)], bases=(AbstractLogEntry,))
+        At.decode({data_of(TEXT.replace("+01:00", "+09:00"))!r})"""
+    variables = os.environ | {"PYTHONTZPATH": path}
+    subprocess.run([sys.executable, "-c", program], check=True, cwd=tmp_path, env=variables)
 
 
 @dataclass
