@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Hashable, Iterable
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, Flag
 from functools import cache, cached_property, lru_cache, partial
 from inspect import getattr_static, ismemberdescriptor
 from itertools import chain, islice, repeat
@@ -38,7 +38,14 @@ import msgspec
 from msgspec import UNSET, Struct, field
 from msgspec import inspect as types
 
-from raftify.entries.values import has_exact_equality, holds_dict_subclass, meaning_of
+from raftify.entries.values import (
+    NUMBER_TEXTS,
+    has_exact_equality,
+    holds_dict_subclass,
+    may_have_number_text,
+    meaning_of,
+    to_plain_values,
+)
 
 #: The types without parts. Each has a name in a schema, and msgspec's description.
 _SCALARS: Final = (
@@ -90,6 +97,8 @@ class Shape(Struct, omit_defaults=True):
     scalars: list[str] = field(default_factory=list)
     #: The values of enums and of `Literal`.
     choices: list[str | int | bool | None] = field(default_factory=list)
+    #: For each member of an enum of numbers: the name of its class, its own name, and its number.
+    numbers: list[tuple[str, str, int]] = field(default_factory=list)
     #: For an array of any length: its items, and whether their order has no meaning.
     items: Shape | None = None
     is_set: bool = False
@@ -105,6 +114,11 @@ class Shape(Struct, omit_defaults=True):
         if self.items is not None:
             return [self.items] * count
         return self.positions if self.positions and len(self.positions) == count else []
+
+    def number_texts(self) -> set[str]:
+        """Return the texts that mean a `float`. Beside a type such as `str`, there are none."""
+        has_texts = "float" in self.scalars and {*self.scalars} <= {"float", "int", "bool", "null"}
+        return {*NUMBER_TEXTS.values()}.difference(self.choices) if has_texts else set()
 
 
 class Field(Struct, omit_defaults=True):
@@ -144,6 +158,12 @@ def _described(kind: type) -> _Builder:
 def schema_of(kind: type) -> Schema:
     """Return the schema of an entry class. Raises TypeError or NameError for an invalid hint."""
     return _described(kind).schema
+
+
+def schema_of_result(hint: object) -> tuple[Schema, Shape]:
+    """Return the records in a result of the type `hint`, without defaults, and its own shape."""
+    builder = _Builder(is_stored=False)
+    return builder.schema, builder.shape_of(types.type_info(hint), "result")
 
 
 def record_classes(kind: type) -> list[type]:
@@ -258,7 +278,7 @@ class _Builder:
                 for alternative in kind.types:
                     self._add(shape, alternative, path)
             case types.EnumType():
-                shape.choices += _texts_of(kind.cls) if self._is_stored else ()
+                self._add_members(shape, kind.cls)
                 self.has_hooks |= _takes_other_values(kind.cls)
             case types.LiteralType():
                 shape.choices += kind.values
@@ -285,6 +305,15 @@ class _Builder:
                 shape.is_any = True
         self.has_dicts |= shape.is_any or shape.mapping is not None
 
+    def _add_members(self, shape: Shape, enum: type[Enum]) -> None:
+        """Add the values of an enum. Numbers get their names, because `auto()` can shift them."""
+        if self._is_stored and issubclass(enum, Flag):
+            raise TypeError(f"{enum.__name__} is a Flag: use a set of an enum, or the hint `int`")
+        shape.choices += [member.value for member in enum]
+        for name, member in enum.__members__.items():
+            if isinstance(member.value, int):
+                shape.numbers.append((enum.__name__, name, member.value))
+
     def _key_of(self, kind: types.DictType, path: str) -> Shape:
         key = self.shape_of(kind.key_type, path)
         if key.items or key.positions or key.records or {"null", "bool"} & {*key.scalars}:
@@ -306,8 +335,8 @@ class _Builder:
             for each in kind.fields:
                 inner = f"{path}.{each.name}"
                 shape = self.shape_of(each.type, inner)
-                if self._is_stored:
-                    record.fields[each.encode_name] = _field_of(kind.cls, each, shape, inner)
+                found = _field_of(kind.cls, each, shape, inner) if self._is_stored else Field(shape)
+                record.fields[each.encode_name] = found
             if isinstance(kind, types.StructType) and kind.tag_field and kind.tag is not None:
                 record.tag = kind.tag_field, kind.tag
                 record.fields[kind.tag_field] = Field(_ANY)
@@ -353,24 +382,15 @@ def _field_of(owner: type, described: types.Field, shape: Shape, path: str) -> F
     # Python does not check a default, so it can be invalid: `name: str = None`. A release that adds
     # such a field could not read the old entries.
     with suppress(TypeError, msgspec.ValidationError):
-        copy = msgspec.json.decode(_encode(default), type=hint)
+        data = _encode(to_plain_values(default))
+        # The schema is not complete yet. Without `strict`, msgspec itself reads number texts.
+        copy = msgspec.json.decode(data, type=hint, strict=not may_have_number_text(data))
         if meaning_of(copy) == meaning_of(default):
-            return Field(shape, _decode(_encode_sorted(copy)))
+            return Field(shape, _decode(_encode(to_plain_values(copy, order="deterministic"))))
     raise TypeError(
         f"the default of `{path}` is {default!r:.60}, which its type or JSON cannot hold: correct "
         "the type hint, or allow None and use that as the default"
     )
-
-
-def _texts_of(enum: type[Enum]) -> list[str]:
-    """Return the values of an enum. Raise TypeError for numbers, which can change their meaning."""
-    values = [member.value for member in enum]
-    if not all(isinstance(value, str) for value in values):
-        raise TypeError(
-            f"the values of {enum.__name__} are numbers. A new member with `auto()` would silently "
-            "change the meaning of old entries. Use `StrEnum`, or give the field the hint `int`"
-        )
-    return values
 
 
 def is_constant(factory: object) -> bool:
@@ -460,9 +480,9 @@ class SchemaCheck:
         self.values = self.parse(data)
         return self._read(_ENTRY, [self.values], name)[0]
 
-    def parse(self, data: bytes | msgspec.Raw) -> Any:
+    def parse(self, data: bytes | msgspec.Raw, shape: Shape = _ENTRY) -> Any:
         """Like `decode_exactly`, but a long list of plain values stays JSON, like a fraction."""
-        return self._parse(_ENTRY, data)
+        return self._parse(shape, data)
 
     def _parse(self, shape: Shape, data: bytes | msgspec.Raw) -> Any:
         if len(data) < _LONG_BYTES or shape.is_any or memoryview(data)[0] not in b"[{":
@@ -702,7 +722,7 @@ def _read_scalars(
 def _scalar_reader(described: bytes, *, as_keys: bool) -> Callable[[bytes], Any]:
     """Return the decoder for a list, or for a dict's keys. `described` has scalars and choices."""
     names, choices = _decode(described)
-    kind = _hint_of(Shape(scalars=names, choices=choices))
+    kind = _hint_of(Shape(scalars=names, choices=choices), as_keys=as_keys)
     return msgspec.json.Decoder(dict[kind, None] if as_keys else list[kind]).decode  # type: ignore[valid-type]
 
 
@@ -713,10 +733,11 @@ def _plain_list_reader(described: bytes) -> Callable[[msgspec.Raw], Hashable]:
     return msgspec.json.Decoder(_hint_of(Shape(items=shape.items))).decode
 
 
-def _hint_of(shape: Shape) -> Any:
-    """Return the type of the scalars and the arrays of `shape`."""
+def _hint_of(shape: Shape, *, as_keys: bool = False) -> Any:
+    """Return the type of the scalars and the arrays of `shape`. A number text stays a text."""
     kinds: list[Any] = [_SCALAR_TYPES[name] for name in shape.scalars]
     kinds += [Literal[choice] for choice in shape.choices]
+    kinds += [] if as_keys else [Literal[text] for text in shape.number_texts()]
     if shape.items is not None:
         kinds.append(tuple[_hint_of(shape.items), ...])  # type: ignore[misc]
     return Union[*kinds] if kinds else tuple[()]  # no scalar is a tuple

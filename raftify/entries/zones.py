@@ -8,12 +8,15 @@ msgspec writes only the offset. A week after 09:00 in Berlin could then be 10:00
 msgspec cannot read or write this text. But it passes time objects through its conversions to and
 from plain Python values, so this module replaces the times in those.
 
+The decoder can replace the number texts of `values.py` in the same way. msgspec would read them
+without `strict`, but it would then also read the bytes "1234" of `bytes | int` as a number.
+
 Invariants:
 
 - A time without a `ZoneInfo` has msgspec's own JSON, and a text without a zone gets none.
 - The clock and the offset come from the text, so the instant does not depend on a zone database.
   A machine that lacks the zone, or has another offset for that clock, cannot decode the entry.
-- Only the schema says that a text is a time. A field of the type `str` can have the same text.
+- Only the schema says that a text is a time or a number. A `str` can have the same text.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from raftify.entries.schema import TIME_TYPES, Schema, SchemaCheck, Shape, is_plain_list, shapes_in
-from raftify.entries.values import PLAIN, inner_values
+from raftify.entries.values import PLAIN, inner_values, to_plain_values
 from raftify.errors.arguments import short_repr
 from raftify.errors.text import SAME_ZONES
 
@@ -73,9 +76,10 @@ def _is_zoned(value: datetime | time) -> bool:
     return zone is not None and (isinstance(zone, ZoneInfo) or zone.utcoffset(None) is None)
 
 
-def encode_with_zones(entry: object) -> bytes:
+def encode_with_zones(entry: object, has_number_texts: bool) -> bytes:  # noqa: FBT001
     """Return the JSON of the fields of `entry`. Raise ValueError for a zone without a name."""
-    return _encode(_with_texts(msgspec.to_builtins(entry, builtin_types=_TIMES)))
+    convert: Any = to_plain_values if has_number_texts else msgspec.to_builtins
+    return _encode(_with_texts(convert(entry, builtin_types=_TIMES)))
 
 
 def _with_texts(value: Any) -> Any:
@@ -99,37 +103,48 @@ def _with_texts(value: Any) -> Any:
     return f"{value.isoformat()}[{value.tzinfo.key}]"
 
 
-class ZoneDecoder:
-    """Decodes the fields of the entry class `kind`, with the zones of their times."""
+class TextDecoder:
+    """Decodes a value of the type `kind`, with the zones of its times.
 
-    def __init__(self, kind: type, schema: Schema) -> None:
+    Args:
+        shape: that of the value. For an entry, it is the first record of `schema`.
+        numbers: also read number texts. That needs Python code for each `float`.
+    """
+
+    def __init__(self, kind: Any, schema: Schema, shape: Shape, *, numbers: bool) -> None:
         self._kind = kind
         self._schema = schema
+        self._shape = shape
+        self._reads_numbers = numbers
+        special = _SPECIAL | {"float"} if numbers else _SPECIAL
         #: For each record: the fields that plain values may not describe.
         self._special = [
             {
                 name: field.shape
                 for name, field in record.fields.items()
-                if any(_SPECIAL & {*each.scalars} for each in shapes_in(schema, [field.shape]))
+                if any(special & {*each.scalars} for each in shapes_in(schema, [field.shape]))
             }
             for record in schema
         ]
-        shapes = shapes_in(schema, [Shape(records=[0])])
-        self._has_decimals = any("decimal" in shape.scalars for shape in shapes)
+        self._has_decimals = any("decimal" in each.scalars for each in shapes_in(schema, [shape]))
 
     def decode(self, data: bytes | msgspec.Raw) -> Any:
-        """Return the entry. Raise ZoneError, or msgspec.ValidationError for a wrong type."""
+        """Return the value. Raise ZoneError, or msgspec.ValidationError for a wrong type."""
         value = _decode(data)
-        exact = SchemaCheck(self._schema).parse(data) if self._has_decimals else value
-        plain = self._restore(Shape(records=[0]), value, exact)
+        exact = SchemaCheck(self._schema).parse(data, self._shape) if self._has_decimals else value
+        plain = self._restore(self._shape, value, exact)
         return msgspec.convert(plain, self._kind, str_keys=True)
 
     def _restore(self, shape: Shape, value: Any, exact: Any) -> Any:
-        """Return `value` with objects for its zoned times. `exact` has its fractions as texts."""
+        """Return `value` with objects for its special texts. `exact` has its fractions as texts."""
         if type(value) is float and "decimal" in shape.scalars and "float" not in shape.scalars:
             return Decimal(bytes(exact).decode())
+        if self._reads_numbers and type(value) is str and value in shape.number_texts():
+            return float(value)
         if type(value) is list:
-            shapes = [] if is_plain_list(shape) else shape.item_shapes(len(value))
+            is_plain = is_plain_list(shape)
+            shapes = [] if is_plain and not self._reads_numbers else shape.item_shapes(len(value))
+            exact = value if is_plain else exact  # a long one is still JSON
             return [*map(self._restore, shapes, value, exact)] if shapes else value
         if type(value) is not dict:
             return _time_in(shape, value)

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterable
 from importlib.util import find_spec
 from inspect import Signature, iscoroutinefunction, signature
+from numbers import Integral
 from pathlib import Path
 from typing import Final
 
@@ -145,6 +146,20 @@ def as_list(name: str, values: object) -> list[object]:
     if isinstance(values, str | bytes | bytearray | memoryview) or not isinstance(values, Iterable):
         raise TypeError(f"{name} must be a list or a set, not {type(values).__name__}")
     return list(values)
+
+
+def plain_number(value: object) -> object:
+    """Return a subclass of `float` or `int`, or an integer of NumPy, as the built-in number.
+
+    Return any other value itself. That includes a number with attributes, such as a member of an
+    enum, because the plain number would lose them.
+    """
+    if isinstance(value, bool) or getattr(value, "__dict__", None):
+        return value
+    if isinstance(value, float):
+        return float(value)
+    # NumPy calls its `timedelta64` an integer, too, but gives it no `__index__`.
+    return int(value) if isinstance(value, Integral) and hasattr(value, "__index__") else value
 
 
 def short_repr(value: object) -> str:

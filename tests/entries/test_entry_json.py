@@ -138,8 +138,8 @@ def test_the_check_does_not_trust_the_comparison_of_a_nested_class(kind: Any) ->
 
 
 def test_an_error_has_the_path_and_the_value() -> None:
-    entry = release(("rows", dict[str, list[float]]))("a", {"x": [1.0, float("nan")]})
-    with pytest.raises(ConfigError, match=r"`Set\.rows\['x'\]\[1\]` is nan, which JSON cannot"):
+    entry = release(("rows", dict[str, list[float]]))("a", {"x": [float("nan"), 2j]})
+    with pytest.raises(ConfigError, match=r"`Set\.rows\['x'\]\[1\]` is 2j, which JSON cannot"):
         entry.encode()
 
 

@@ -145,7 +145,7 @@ def test_a_new_nested_field_can_have_the_name_of_another_field() -> None:
     assert is_admitted(new("a", named(1)).encode(), new, release(("point", Point)))
 
 
-@pytest.mark.parametrize("added", [("name", str, None), ("limit", float | None, math.inf)])
+@pytest.mark.parametrize("added", [("name", str, None), ("limit", float | str, math.inf)])
 def test_a_default_that_json_cannot_hold_is_refused(added: Any) -> None:
     """The leader added it to an entry. No member could decode the result, so all of them paused."""
     with pytest.raises(ConfigError, match=rf"default of `Set\.{added[0]}`"):
@@ -160,9 +160,7 @@ def test_a_set_in_a_named_tuple_can_have_any_order() -> None:
         assert can_read(b'{"Set":{"key":"a","row":[[%b]]}}' % names, release(("row", Row)))
 
 
-@pytest.mark.parametrize(
-    "kind", [defstruct("Part", ["x"], array_like=True), Enum("Part", "a b"), Flag("Part", "a b")]
-)
+@pytest.mark.parametrize("kind", [defstruct("Part", ["x"], array_like=True), Flag("Part", "a b")])
 def test_a_type_that_releases_could_silently_read_differently_is_refused(kind: type) -> None:
     with pytest.raises(ConfigError, match="Part"):
         EntryAdmission(release(("part", kind)))

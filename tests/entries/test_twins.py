@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, IntEnum
 from ipaddress import ip_address
 from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
 from uuid import UUID, uuid4
@@ -17,7 +17,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field, create_model
 from typing_extensions import TypeAliasType
 
-from raftify import AbstractLogEntry, AbstractStateMachine, ConfigError
+from raftify import AbstractLogEntry, AbstractStateMachine, ConfigError, DataclassStateMachine
 from raftify.entries.encoding import EntryAdmission, decoder_of, json_result_codec
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
@@ -90,6 +90,21 @@ class Open(BaseModel):
     anything: Any = None
 
 
+Kind = Enum("Kind", {"cat": "cat", "dog": "dog", "fish": "fish"})
+Rank = IntEnum("Rank", "LOW HIGH")
+
+
+class Kitten(BaseModel):
+    kind: Literal[Kind.cat] = Kind.cat
+
+
+@pydantic.dataclasses.dataclass
+class Order:
+    count: int = Field(gt=0)
+    note: str = Field(default="", min_length=1)
+    tags: list[str] = Field(default_factory=list)
+
+
 Command = TypeAliasType("Command", Set | Delete)
 Many = TypeAliasType("Many", list[T], type_params=(T,))
 Pet = Annotated[Cat | Dog, Field(discriminator="kind")]
@@ -107,6 +122,10 @@ VALUES: list[tuple[Any, object]] = [
     (Box[Set | Change], Box[Set | Change](content=Change())),
     (set[Cat], {Cat()}),
     (Tags, Tags(["a"])),
+    (Kitten | Dog, Kitten()),
+    (list[Literal[Kind.cat, Kind.dog] | int | None], [Kind.dog, 1, None]),
+    (Literal[Rank.HIGH], Rank.HIGH),
+    (list[Order], [Order(1), Order(2, "a", ["b"])]),
     (Open, Open(anything={"a": [1]})),
     (pydantic.HttpUrl | None, pydantic.HttpUrl("https://a.example/b")),
     (list[pydantic.IPvAnyAddress | None], [ip_address("::1"), None]),
@@ -209,6 +228,7 @@ def _with_cache() -> Item:
         (Change, {"title": "a"}, "Change"),
         (Set | Delete, Change(), "value"),
         (Set | Delete, None, "value"),
+        (Literal[Kind.cat], Kind.dog, "value"),
         (list[Change], "", "value"),
         (tuple[Change, int], (Change(),), "value"),
         (pydantic.HttpUrl, "https://a.example/", "value"),
@@ -328,6 +348,93 @@ def test_a_model_with_use_enum_values_gets_the_values() -> None:
         model_config = ConfigDict(use_enum_values=True)
         one: status
         many: list[status] | None
+        only: Literal[status.OPEN]
 
-    copy = Put.decode(Put(one=status.OPEN, many=[status.OPEN]).encode())
-    assert (copy.one, copy.many) == ("open", ["open"])
+    copy = Put.decode(Put(one=status.OPEN, many=[status.OPEN], only=status.OPEN).encode())
+    assert (copy.one, copy.many, copy.only) == ("open", ["open"], "open")
+
+
+def test_a_new_member_of_a_literal_waits_for_all_members() -> None:
+    old, new = release(Literal[Kind.cat]), release(Literal[Kind.cat, Kind.dog])
+    admit, schemas = EntryAdmission(new).admit, EntryAdmission(old).schemas
+    assert old.decode(admit(new(Kind.cat).encode(), schemas)[0]) == old(Kind.cat)
+    with pytest.raises(ValueError, match="cluster's release"):
+        admit(new(Kind.dog).encode(), schemas)
+
+
+def test_the_defaults_of_a_pydantic_dataclass_count_in_an_entry_and_in_a_state() -> None:
+    @dataclass
+    class Orders(DataclassStateMachine):
+        last: Order | None = None
+
+        def apply(self, _entry: bytes) -> None:
+            pass
+
+    _, entry = EntryAdmission(release(Order)).admit(b'{"Put":{"value":{"count":2}}}')
+    restored = Orders.decode(Orders(entry.value).snapshot())
+    assert (restored.last, restored.dump()) == (Order(2), "(last=Order(count=2))")
+
+
+@pydantic.dataclasses.dataclass
+class Line:
+    count: pydantic.PositiveInt
+
+
+#: A hint, a value within its bounds, and one outside.
+BOUNDS: list[tuple[Any, object, object]] = [
+    (Annotated[int, Field(gt=0)], 1, -500),
+    (Annotated[int | None, Field(le=5)], None, 6),
+    (Annotated[Decimal, Field(ge=0.01)], "0.01", "0.009"),
+    (Annotated[float, Field(ge=0)], "Infinity", "NaN"),
+    (Annotated[int, Field(lt=5), pydantic.PlainSerializer(str)], 4, 5),
+    (pydantic.FiniteFloat, 1.5, "Infinity"),
+    (pydantic.constr(max_length=2), "\u00e4\u00f6", "abc"),
+    (Annotated[pydantic.EmailStr, Field(max_length=3)], "ann", "a@b.example"),
+    (Annotated[list[Change], Field(min_length=1)], [{}], []),
+    (dict[str, tuple[pydantic.PositiveInt, ...]], {"a": [1]}, {"a": [1, 0]}),
+    (pydantic.PositiveInt | Literal["all"], "all", 0),
+    (NewType("Cents", pydantic.PositiveInt), 1, 0),
+    (list[Order] | str, [{"count": 1}], [{"count": 0}]),
+    (Line, {"count": 1}, {"count": 0}),
+]
+
+
+@pytest.mark.parametrize(("hint", "valid", "invalid"), BOUNDS)
+def test_the_leader_and_a_query_check_bounds_but_a_replay_does_not(hint, valid, invalid) -> None:
+    kind = model(value=(hint, ...))
+    within, outside = (json.dumps({"Put": {"value": each}}).encode() for each in (valid, invalid))
+    admission, decoder = EntryAdmission(kind), decoder_of(kind)
+    assert admission.admit(within)[1] == decoder.decode_query(within) == kind.decode(within)
+    replayed = kind.decode(outside)
+    for check in admission.admit, decoder.decode_query, lambda _: replayed.encode():
+        with pytest.raises((ValueError, ConfigError), match=r"`(Put\.value|\w+\.count)` is "):
+            check(outside)
+
+
+def test_the_bounds_in_the_settings_of_a_model_count() -> None:
+    class Put(BaseModel, AbstractLogEntry):
+        model_config = ConfigDict(allow_inf_nan=False, str_max_length=2)
+        loss: float = 0.0
+        name: str = ""
+
+    for fields in b'"loss":"NaN"', b'"name":"abc"':
+        with pytest.raises(ValueError, match=r"`Put\.\w+` is "):
+            EntryAdmission(Put).admit(b'{"Put":{%b}}' % fields)
+
+
+def test_a_default_a_validator_and_a_result_may_exceed_the_bounds() -> None:
+    class Put(BaseModel, AbstractLogEntry):
+        limit: int = Field(default=0, gt=0)
+        word: Annotated[str, Field(max_length=3), pydantic.AfterValidator(str.upper)]
+        password: str = Field(max_length=3)
+
+        @pydantic.field_validator("password")
+        @classmethod
+        def hide(cls, password: str) -> str:
+            return f"hash of {password}"
+
+    entry = Put(word="\u00df\u00df", password="abc")
+    assert EntryAdmission(Put).admit(entry.encode())[1] == entry
+    entry.limit = -1
+    encode, decode = json_result_codec(Put)
+    assert decode(encode(entry)) == entry

@@ -20,6 +20,7 @@ from raftify.errors import ConfigError
 from raftify.machines.models import (
     FIELDS_SET,
     generic_origin,
+    is_field_info,
     is_marker,
     is_model,
     library_attributes,
@@ -222,19 +223,26 @@ def constant_defaults(kind: type) -> dict[str, Callable[[], Any]]:
 
 
 def _default_of(field: Field[Any]) -> Any:
+    if is_field_info(field.default):
+        return cast("Any", field.default).get_default(call_default_factory=True)
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
 def _has_constant_default(field: Field[Any]) -> bool:
+    if is_field_info(field.default):
+        return _is_constant_info(field.default)
     if field.default_factory is MISSING:
         return field.default is not MISSING
     return _is_constant_factory(field.default_factory)
 
 
 def _is_constant_in_model(kind: Any, info: Any) -> bool:
+    return not kind.model_config.get("validate_default") and _is_constant_info(info)
+
+
+def _is_constant_info(info: Any) -> bool:
     """`info` is a `FieldInfo`. Its default does not count if a validator or a field affects it."""
-    is_validated = info.validate_default or kind.model_config.get("validate_default")
-    if info.is_required() or is_validated or getattr(info, _TAKES_FIELDS, False):
+    if info.is_required() or info.validate_default or getattr(info, _TAKES_FIELDS, False):
         return False
     return info.default_factory is None or _is_constant_factory(info.default_factory)
 

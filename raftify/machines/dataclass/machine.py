@@ -39,6 +39,8 @@ class DataclassStateMachine(StreamingStateMachine):
     - the dataclasses, pydantic models and enums in the type hints of its fields, and their
       subclasses
 
+    Another subclass of float or int, or an integer of NumPy, is restored as the plain number.
+
     It cannot contain a cycle, so refer back with a key. A restore runs no `__post_init__`, so build
     a local index in `after_restore`. No entry is applied during a snapshot, which takes about four
     seconds for a million records.

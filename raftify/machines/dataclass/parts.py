@@ -26,6 +26,7 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final
 
+from raftify.errors.arguments import plain_number
 from raftify.machines.dataclass.classes import StateClasses, constant_defaults
 from raftify.machines.dataclass.text import StateText
 from raftify.machines.models import FIELDS_SET, create_model, is_model
@@ -188,6 +189,7 @@ class StateParts:
 
     def encode_step(self, step: Any) -> Any:
         """Return `step` as a value for JSON, for example `["tuple", "ann", 7]`."""
+        step = plain_number(step)
         kind = type(step)
         if kind in PLAIN or (kind is int and abs(step) < INT_LIMIT):
             return step

@@ -26,6 +26,7 @@ from itertools import chain
 from typing import Any, Final
 
 from raftify.errors import ConfigError, UnsupportedSnapshot
+from raftify.errors.arguments import plain_number
 from raftify.machines.dataclass.classes import StateClasses, Unknown, constant_defaults
 from raftify.machines.dataclass.text import StateText
 from raftify.machines.models import create_model, is_model
@@ -58,6 +59,10 @@ def write_state(classes: StateClasses, state: object, write: Callable[[bytes], o
 
     def put(value: object, depth: int) -> None:
         nonlocal count, characters
+        value = value if type(value) in names else plain_number(value)
+        if type(value) is float or (type(value) is int and abs(value) < INT_LIMIT):
+            line.append(value)
+            return
         try:
             parts = classes.parts(value)
         except ConfigError as error:

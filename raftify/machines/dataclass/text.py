@@ -23,6 +23,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from raftify.errors import ConfigError
+from raftify.errors.arguments import plain_number
 from raftify.machines.dataclass.classes import StateClasses, Unknown, constant_defaults
 from raftify.machines.models import FIELDS_SET
 from raftify.machines.values import COLLECTIONS, INT_LIMIT, PLAIN
@@ -91,6 +92,8 @@ class StateText:
             return str(value)
         if kind in COLLECTIONS:
             return self._of_collection(value, limit)
+        if kind not in classes.names and (number := plain_number(value)) is not value:
+            return self._convert(number, limit)
         parts = classes.parts(value)
         if kind in classes.fields:
             return self.of_record(classes.names[kind], self.defaults(kind, limit), parts, limit)

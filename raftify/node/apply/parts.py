@@ -32,7 +32,9 @@ class ApplyParts:
     ) -> None:
         state = context.state
         executors = context.executors
-        self.runner = StateMachineRunner(state_machine, executors, state.condition)
+        self.runner = StateMachineRunner(
+            state_machine, executors, state.condition, state.release.schemas
+        )
         # A new cluster begins with this release. Otherwise a snapshot replaces it.
         self.runner.use_release(state.release)
         self.snapshot_calls = SnapshotCalls(self.runner, executors.writer)
