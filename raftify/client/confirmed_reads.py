@@ -6,11 +6,13 @@ client asks enough followers itself, while the leader answers (`wire/confirmatio
 
 Example: node 1 leads in term 4, and the client has chosen node 3. The query names term 4 and node
 3, so node 1 answers at once. The client returns that answer if node 3 still has term 4. Otherwise
-it repeats the query with heartbeats, and soon chooses its followers again.
+it lets node 1 prove term 4 with heartbeats, and soon chooses its followers again. It repeats the
+query only if that fails, too, because a query can need most of its timeout.
 
 Invariants:
 
-- The answer to a query that names followers counts only if each has said yes. So does QueryFailed.
+- The answer to a query that names followers counts only if each has said yes, or if the leader has
+  proved the same term afterwards. So does QueryFailed.
 - Each question leaves the client after the start of all reads that rely on it.
 - Only the leader decides whether the followers are a quorum. So an old choice is never unsafe.
 """
@@ -71,21 +73,29 @@ class ConfirmedReads:
             try:
                 result = await leader.query(data, timeout=timeout, confirmation=choice)
             except QueryFailed:
-                if await self._is_confirmed(own_round.answers, deadline):
+                if await self._counts(own_round, leader, deadline):
                     raise
             else:
-                if _all_yes(own_round.answers) or await self._is_confirmed(
-                    own_round.answers, deadline
-                ):
+                if _all_yes(own_round.answers) or await self._counts(own_round, leader, deadline):
                     self._choose_if_due(leader, start)
                     return result
-            if self.choice is choice:
-                self._leader = None
             start = loop.time()
         result = await leader.query(data, timeout=max(deadline - start, 0.001))
         self._patience = min(max(loop.time() - start, MIN_PATIENCE), _MAX_PATIENCE)
         self._choose_if_due(leader, start)
         return result
+
+    async def _counts(self, own_round: _Round, leader: RemoteNode, end: float) -> bool:
+        """Return True if the followers confirm the term, or else the heartbeats of `leader`."""
+        if await self._is_confirmed(own_round.answers, end):
+            return True
+        if self.choice is own_round.confirmation:
+            self._leader = None
+        with suppress(RaftifyError):
+            question = own_round.confirmation._replace(follower_ids=())
+            await leader.confirm(question, timeout=(end - own_round.loop.time()) / 2)
+            return True
+        return False
 
     def _join_round(self, choice: Confirmation, loop: asyncio.AbstractEventLoop) -> _Round:
         unsent = self._unsent

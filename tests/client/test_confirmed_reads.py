@@ -33,6 +33,14 @@ class Shelf(Orders):
         return orders
 
 
+class Reports(Shelf):
+    """A query names its duration in seconds."""
+
+    async def query(self, data):
+        await asyncio.sleep(float(data or 0))
+        return await super().query(b"")
+
+
 def with_shelf(size=3):
     return simulated(size, machine=Shelf, raft_config=FEW_HEARTBEATS)
 
@@ -128,6 +136,18 @@ async def test_a_bad_follower_delays_only_one_read_briefly(cluster, fault):
     cluster.heal()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 100])
+@pytest.mark.parametrize("fault", ["freeze", "crash"])
+@simulated(machine=Reports, raft_config=FEW_HEARTBEATS)
+async def test_slow_queries_do_not_run_twice_for_a_lost_follower(cluster, fault, count):
+    client = await new_reader(cluster)
+    getattr(confirming(cluster, client), fault)()
+    reads = asyncio.gather(*(client.query(b"%f" % (2 / count), timeout=3) for _ in range(count)))
+    assert await seconds_of(cluster, reads) < 2.25
+    cluster.heal()
+
+
 # -- the safety -----------------------------------------------------------------------------
 
 
@@ -171,6 +191,17 @@ async def test_a_wrong_cluster_term_or_node_confirms_nothing(cluster, wrong):
         await leader.query(b"", timeout=1, confirmation=named)
         await leader.read_index(timeout=1, confirmation=named)
     assert rounds.call_count == 2
+
+
+@pytest.mark.parametrize("wrong", [{"cluster_uid": "restored"}, {"term": 0}], ids=str)
+@with_shelf()
+async def test_heartbeats_confirm_only_the_present_cluster_and_term(cluster, wrong):
+    client = await new_reader(cluster)
+    question = client._confirmed.choice._replace(follower_ids=())
+    leader = inside(await cluster.leader()).part(ClientHandlers)
+    await leader.confirm(question, timeout=1)
+    with pytest.raises(NotLeader):
+        await leader.confirm(question._replace(**wrong), timeout=1)
 
 
 @pytest.mark.slow
