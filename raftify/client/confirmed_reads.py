@@ -34,8 +34,8 @@ from raftify.wire.confirmation import Confirmation
 #: Seconds between two choices. The second value applies after a failure or a change of the leader.
 PERIOD: Final = 10.0
 RETRY: Final = 1.0
-#: After the leader's answer, the followers have as long as the last read with heartbeats has
-#: needed, within these limits in seconds.
+#: After the leader's answer, the followers have as long as its heartbeats have needed at the last
+#: choice, within these limits in seconds.
 MIN_PATIENCE: Final = 0.02
 _MAX_PATIENCE: Final = 0.2
 
@@ -81,7 +81,6 @@ class ConfirmedReads:
                     return result
             start = loop.time()
         result = await leader.query(data, timeout=max(deadline - start, 0.001))
-        self._patience = min(max(loop.time() - start, MIN_PATIENCE), _MAX_PATIENCE)
         self._choose_if_due(leader, start)
         return result
 
@@ -147,6 +146,12 @@ class ConfirmedReads:
             followers = tuple(each for each in voters if each != view.node_id)
             everyone = Confirmation(view.membership.cluster_uid, view.term, followers)
             choice = everyone._replace(follower_ids=await self._fastest(everyone, len(voters) // 2))
+            if not choice.follower_ids:
+                return
+            clock = asyncio.get_running_loop().time
+            start = clock()
+            await leader.confirm(choice._replace(follower_ids=()), timeout=PROBE_TIMEOUT)
+            self._patience = min(max(clock() - start, MIN_PATIENCE), _MAX_PATIENCE)
             # The first question has also opened the stream, so only this one shows the speed.
             if await self._is_confirmed(self._ask(choice), inf) and self._leader is leader:
                 self.choice = choice

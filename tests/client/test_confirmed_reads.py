@@ -148,6 +148,17 @@ async def test_slow_queries_do_not_run_twice_for_a_lost_follower(cluster, fault,
     cluster.heal()
 
 
+@pytest.mark.slow
+@simulated(machine=Reports, raft_config=FEW_HEARTBEATS)
+async def test_a_slow_query_gives_a_slow_follower_no_more_time(cluster):
+    client = cluster.client(name="reader")
+    await client.query(b"0.3")
+    await asyncio.sleep(0.1)
+    node = confirming(cluster, client)
+    cluster.network.set_link("reader", node.name, LinkConditions(delay=0.15))
+    assert sum([await seconds_of(cluster, client.query(b"")) for _ in range(10)]) < 0.25
+
+
 # -- the safety -----------------------------------------------------------------------------
 
 
