@@ -13,12 +13,12 @@ Example: the cluster was switched off at 18:00. It starts again, and the three c
 
 The clocks arrive with the probes of the members. They also arrive with the votes, so a new leader
 knows a majority of them at once. The delay of a message can only make a clock look earlier. So a
-member whose own clock agrees with a majority uses that clock in their place. Otherwise the time of
+member whose own clock is close to a majority uses that clock in their place. Otherwise the time of
 an entry could be before the start of its call.
 
 Invariants:
 
-- A minority of wall clocks cannot advance the time by more than `_AGREEMENT`.
+- A minority of wall clocks cannot advance the time by more than `_MAX_DELAY`.
 - A process creates no stamp before it has heard the clocks of a majority. After a restart, a stamp
   would otherwise have the time of the stop, and a lease would end right after it was granted.
 - The times in a log never decrease, except where `Stamp.resets` increases. A leader creates a stamp
@@ -51,6 +51,8 @@ _SLOWDOWN: Final = 0.1
 _VALID_TIMEOUTS: Final = 5
 #: Clocks that differ by at most these seconds agree.
 _AGREEMENT: Final = 2.0
+#: The delay of a message can explain a difference of these seconds from the own clock.
+_MAX_DELAY: Final = 0.25
 #: If the first known clocks do not agree, the first estimate waits these seconds for further ones.
 _PATIENCE: Final = 3.0
 #: The seconds by which the time can be ahead of most clocks without a warning.
@@ -161,8 +163,8 @@ class ClusterClock(TimeSource):
         """Return an offset that a majority has reached, and one that a majority does not exceed.
 
         Return None if too few clocks are known. With an even number of them, or in a joint
-        configuration, the two offsets can be those of different members. If the own clock agrees
-        with a majority, both are its offset.
+        configuration, the two offsets can be those of different members. If the own clock is close
+        to a majority, both are its offset.
         """
         context = self._context
         oldest = now - _VALID_TIMEOUTS * context.config.election_timeout
@@ -174,7 +176,7 @@ class ClusterClock(TimeSource):
         high = self._first_of_majority(clocks)
         if low is None or high is None or not self._state.membership.peers:
             return None
-        agreeing = {node_id for offset, node_id in clocks if abs(offset - own) <= _AGREEMENT}
+        agreeing = {node_id for offset, node_id in clocks if abs(offset - own) <= _MAX_DELAY}
         return (own, own) if context.raw.has_quorum(agreeing) else (low, high)
 
     def _first_of_majority(self, clocks: list[tuple[float, int]]) -> float | None:

@@ -36,7 +36,7 @@ async def test_one_wrong_clock_changes_nothing_and_is_reported(cluster, node_id,
     assert [each.node_id for each in clock_problems(wrong)] == [node_id]
 
 
-@pytest.mark.parametrize("ahead", [0, 1, -1])
+@pytest.mark.parametrize("ahead", [0, 0.2, -0.2])
 @simulated(machine=Diary)
 async def test_the_time_is_that_of_a_leader_whose_clock_agrees_with_the_majority(cluster, ahead):
     client = cluster.client()
@@ -50,13 +50,21 @@ async def test_the_time_is_that_of_a_leader_whose_clock_agrees_with_the_majority
 
 
 @simulated(machine=Diary)
-async def test_a_clock_that_drifts_moves_the_time_by_at_most_two_seconds(cluster):
+async def test_a_clock_that_drifts_moves_the_time_by_at_most_a_quarter_second(cluster):
     client = cluster.client()
     for step in range(1, 13):
-        cluster.nodes[1].set_wall_clock(ahead=step / 2)
+        cluster.nodes[1].set_wall_clock(ahead=step / 5)
         await client.admin.transfer_leader(step % 2 + 1)
         await asyncio.sleep(1)
-        assert -0.1 < await time_error(cluster, client) <= 2
+        assert -0.1 < await time_error(cluster, client) <= 0.25
+
+
+@pytest.mark.parametrize("ahead", [1.9, -1.9])
+@simulated(machine=Diary)
+async def test_a_clock_that_is_too_little_wrong_for_a_warning_changes_nothing(cluster, ahead):
+    cluster.nodes[1].set_wall_clock(ahead=ahead)
+    await asyncio.sleep(5)
+    assert await time_error(cluster, cluster.client()) == EXACT
 
 
 @simulated(machine=Diary)
