@@ -8,11 +8,13 @@ import pytest
 from raftify import RejectEntry
 from raftify.client.confirmed_reads import MIN_PATIENCE, PERIOD, RETRY
 from raftify.core.raw_node import RawNode
-from raftify.errors import NotLeader
+from raftify.core.types import ConfChangeTransition
+from raftify.errors import DeadlineExceeded, NoLeader, NotLeader
 from raftify.node.loop.commit_broadcaster import CommitBroadcaster
 from raftify.server.client_handlers import ClientHandlers
 from raftify.testing.simulation import LinkConditions
 from raftify.wire.confirmation import Confirmation
+from tests.node.repeated_calls.test_callers import restore, take_backup
 from tests.support.inspection import inside
 from tests.support.machines import Orders
 from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
@@ -267,3 +269,68 @@ async def test_a_removed_follower_does_not_count_and_is_replaced(cluster):
     await client.query(b"")
     await asyncio.sleep(0.1)
     assert confirming(cluster, client) is not node
+
+
+@pytest.mark.slow
+@with_shelf()
+async def test_a_follower_of_only_one_half_of_a_joint_configuration_is_not_enough(cluster):
+    leader = await cluster.leader()
+    client = await new_reader(cluster)
+    await leader.raft.change_config(
+        add_learners=[confirming(cluster, client).id],
+        transition=ConfChangeTransition.EXPLICIT,
+        force=True,
+    )
+    with spy(RawNode, "read_index") as rounds:
+        assert await client.query(b"") == b"old"
+    assert rounds.call_count == 1
+
+
+@pytest.mark.slow
+@simulated(machine=Shelf, invariants=False)
+async def test_a_follower_with_a_new_disk_does_not_confirm_a_deposed_leader(cluster):
+    leader = await cluster.leader()
+    client = await new_reader(cluster)
+    node = confirming(cluster, client)
+    await depose_unnoticed(cluster, leader)
+    with patch.object(inside(leader).raw, "tick"):
+        node.wipe()
+        node.start(node.id)
+        await asyncio.sleep(0.2)
+        with pytest.raises((DeadlineExceeded, NoLeader)):
+            await client.query(b"", timeout=2)
+
+
+@pytest.mark.slow
+@simulated(machine=Shelf, invariants=False)
+async def test_a_second_restore_with_equal_ids_and_terms_confirms_nothing(cluster, tmp_path):
+    """One backup is restored twice. The follower of the first result then joins the second."""
+    first, second, node = cluster.nodes.values()
+    backups = []
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+        backups.append(await take_backup(first, tmp_path / name))
+    for each in cluster.running():
+        each.crash()
+
+    async def restore_with_node(leader, backup):
+        with patch("time.time", return_value=2e9):  # it gives the term
+            restore(leader, backup)
+        await leader.raft.ready(timeout=30)
+        node.wipe()
+        await cluster.rejoin(node, leader)
+
+    await restore_with_node(first, backups[0])
+    client = await new_reader(cluster)
+    choice = client._confirmed.choice
+    for each in (second, node):
+        cluster.network.cut(first.name, each.name, both_ways=True)
+    with patch.object(inside(first).raw, "tick"):
+        await restore_with_node(second, backups[1])
+        await node.raft.propose(b"new 1")
+        assert first.leads
+        assert (choice.term, choice.follower_ids) == (inside(node).term, (node.id,))
+        with pytest.raises(NotLeader):
+            inside(node).part(ClientHandlers).confirm(choice, timeout=1)
+        with pytest.raises((DeadlineExceeded, NoLeader)):
+            await client.query(b"", timeout=2)
