@@ -126,6 +126,9 @@ class SnapshotNotes:
         before, after = self._snapshot(old), self._snapshot(new)
         if before is None or after is None:
             return ""
+        # A restore can rebuild a global index. So the last one has the new state. So has the first
+        # one, which is the last if it is interrupted.
+        self._restored(new, changed, [after])
         histories = ([before], [after], [after, before])
         first, restarted, undone = (self._restored(old, changed, each) for each in histories)
         # The instances can share a global object, which these restores have then changed.
@@ -133,6 +136,7 @@ class SnapshotNotes:
         if is_damaged or self._changed_since(self._noted) != changed:
             self._can_restore = False
             raise ApplyAgain
+        self._restored(new, changed, [after])
         # A restore can put the change into another attribute, as when it merges a buffer.
         others = self._noted.keys() - changed
         if undone is None or not all(self._agree(name, first, restarted) for name in others):

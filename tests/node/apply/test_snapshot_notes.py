@@ -502,3 +502,23 @@ async def test_a_state_in_a_global_object_survives_the_check(cluster, is_attribu
         await leader.raft.propose(b"bob")
     assert cents == {"bob": 3}
     assert inside(leader).part(FailedEntries).count == 0
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_global_index_that_restore_rebuilds_keeps_the_last_entry(is_interrupted):
+    names = set()
+
+    class Indexed(Bank):
+        def add(self, name):
+            super().add(name)
+            names.add(name)
+
+        def restore(self, data):
+            super().restore(data)
+            names.clear()
+            names.update(self.cents)
+            if is_interrupted:
+                time.sleep(0)
+
+    CallChecks(Indexed()).apply(b"bob")
+    assert "bob" in names
