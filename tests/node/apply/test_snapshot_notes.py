@@ -522,3 +522,29 @@ def test_a_global_index_that_restore_rebuilds_keeps_the_last_entry(is_interrupte
 
     CallChecks(Indexed()).apply(b"bob")
     assert "bob" in names
+
+
+@dataclass
+class Guarded:
+    cents: int
+
+    def __post_init__(self):
+        self.lock = threading.Lock()
+
+
+@pytest.mark.parametrize("is_in_read", [False, True])
+def test_a_new_value_that_cannot_be_copied_fails_no_call(is_in_read):
+    class WithGuards(Bank):
+        def __init__(self):
+            super().__init__()
+            self.guards = {}
+
+        def add(self, name):
+            self.guards.setdefault(name, Guarded(0))
+
+        def query(self, data):
+            return self.apply(data)
+
+    checks = CallChecks(WithGuards())
+    call = checks.checked_query() if is_in_read else checks.apply
+    assert call(b"bob") == b""
