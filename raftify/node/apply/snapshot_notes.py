@@ -241,7 +241,10 @@ def _call_in_memory(method: Callable[..., Any], *arguments: object) -> Any:
     sys.setprofile(_keep_in_memory)
     try:
         result = method(*arguments)
-        return run_to_end(result) if iscoroutine(result) else result
+        result = run_to_end(result) if iscoroutine(result) else result
+        if sys.getprofile() is None:  # the method has caught its interruption
+            raise _LeavesMemory
+        return result
     finally:
         sys.setprofile(None)
 

@@ -548,3 +548,17 @@ def test_a_new_value_that_cannot_be_copied_fails_no_call(is_in_read):
     checks = CallChecks(WithGuards())
     call = checks.checked_query() if is_in_read else checks.apply
     assert call(b"bob") == b""
+
+
+def test_a_restore_that_catches_its_interruption_is_not_called_again():
+    restored = []
+
+    class CatchesAll(Bank):
+        def restore(self, data):
+            super().restore(data)
+            with suppress(BaseException):
+                time.sleep(0)
+            restored.append(self.cents)
+
+    assert use(CatchesAll(), 5) == 5
+    assert restored == [{"ann": 100, "0": 1}]
