@@ -141,12 +141,20 @@ class SnapshotNotes:
         others = self._noted.keys() - changed
         if undone is None or not all(self._agree(name, first, restarted) for name in others):
             return ""
+
+        def is_kept(name: str) -> bool:
+            if self._agree(name, restarted, new):
+                return True
+            # A rebuilt index can differ, for example a heap without its outdated items.
+            is_rebuilt = not self._agree(name, first, restarted)
+            return is_rebuilt and self._snapshot(self._instance([name])) == before
+
         lost = [
             name
             for name in changed
             # A cache or a local counter differs from its restored value before the entry, too.
             if self._agree(name, first, old)
-            and not (self._agree(name, restarted, new) and self._agree(name, undone, old))
+            and not (is_kept(name) and self._agree(name, undone, old))
         ]
         vars(self._machine).update({name: self._noted[name] for name in lost})
         return lost[0] if lost else ""

@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import heapq
 import itertools
 import json
 import logging
@@ -282,7 +283,24 @@ class WithSetting(Bank):
         self.cents = dict(list(json.loads(data).items())[: self.limit])
 
 
+class WithLazyHeap(Bank):
+    """An outdated item stays in the heap, and a restore omits it."""
+
+    def __init__(self):
+        super().__init__()
+        self.heap = [(100, "ann")]
+
+    def add(self, name):
+        super().add(name)
+        heapq.heappush(self.heap, (self.cents[name], name))
+
+    def restore(self, data):
+        super().restore(data)
+        self.heap = sorted((cents, name) for name, cents in self.cents.items())
+
+
 CORRECT = [
+    WithLazyHeap,
     Bank,
     WithResources,
     WithLockedBatch,
