@@ -21,6 +21,7 @@ Invariants:
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, time
@@ -140,7 +141,9 @@ class TextDecoder:
         if type(value) is float and "decimal" in shape.scalars and "float" not in shape.scalars:
             return Decimal(bytes(exact).decode())
         if self._reads_numbers and type(value) is str and value in shape.number_texts():
-            return float(value)
+            # A dict or a set finds NaN only by its identity. `json` has one object for it, which a
+            # restored state has, too. With `float`, members would count such keys differently.
+            return json.loads(value)
         if type(value) is list:
             is_plain = is_plain_list(shape)
             shapes = [] if is_plain and not self._reads_numbers else shape.item_shapes(len(value))

@@ -273,3 +273,24 @@ async def test_a_member_with_a_renumbered_enum_pauses_instead_of_misreading(clus
     start_with(member, study("RUNNING DONE FAILED"))
     await cluster.converge()
     assert {repr(node.machine.trials) for node in cluster.running()} == {repr([("DONE", nan)] * 3)}
+
+
+@pytest.mark.parametrize("hint", [float, float | None, Annotated[float, msgspec.Meta(title="a")]])
+def test_a_restored_state_treats_the_nan_of_an_entry_like_the_original_state(hint):
+    kind = release(hint)
+
+    @dataclass
+    class Losses(DataclassStateMachine):
+        counts: dict[float, int] = field(default_factory=dict)
+
+        def apply(self, entry: bytes) -> None:
+            loss = kind.decode(entry).value
+            self.counts[loss] = self.counts.get(loss, 0) + 1
+
+    original, entry = Losses(), kind(nan).encode()
+    original.apply(entry)
+    original.apply(entry)
+    restored = Losses.decode(original.snapshot())
+    for machine in original, restored:
+        machine.apply(entry)
+    assert [*original.counts.values()] == [*restored.counts.values()] == [3]
