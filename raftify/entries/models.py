@@ -140,6 +140,8 @@ def _with_only_bounds(hint: Any, found: dict[str, object]) -> Any:
     if is_union or (arguments and origin.__module__ in ("builtins", "collections.abc")):
         inner = tuple(_with_only_bounds(each, found) for each in arguments)
         return cast("Any", Union if is_union else origin)[inner]
+    if is_scalar(hint) and hint.__name__.endswith("Datetime"):
+        return datetime  # unlike Python, pydantic compares a time with a bound that has no zone
     return hint if origin is Literal or hint in _BOUNDED else Any
 
 

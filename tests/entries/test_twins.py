@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, make_dataclass
+from datetime import datetime
 from decimal import Decimal
 from enum import Enum, IntEnum
 from ipaddress import ip_address
@@ -388,6 +389,11 @@ BOUNDS: list[tuple[Any, object, object]] = [
     (Annotated[float, Field(ge=0)], "Infinity", "NaN"),
     (Annotated[int, Field(lt=5), pydantic.PlainSerializer(str)], 4, 5),
     (pydantic.FiniteFloat, 1.5, "Infinity"),
+    (
+        Annotated[pydantic.AwareDatetime, Field(gt=datetime.fromisoformat("2000-01-01"))],
+        "2020-01-01T00:00:00Z",
+        "1999-01-01T00:00:00Z",
+    ),
     (pydantic.constr(max_length=2), "\u00e4\u00f6", "abc"),
     (Annotated[pydantic.EmailStr, Field(max_length=3)], "ann", "a@b.example"),
     (Annotated[list[Change], Field(min_length=1)], [{}], []),
