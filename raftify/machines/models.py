@@ -31,11 +31,6 @@ def is_model(kind: object) -> bool:
     return hasattr(kind, FIELDS_SET) and isinstance(kind, type) and not _is_of_library(kind)
 
 
-def is_field_info(value: object) -> bool:
-    """Return True for the result of `Field(...)`. A dataclass takes it for a default."""
-    return hasattr(value, "is_required") and _is_of_library(type(value))
-
-
 def is_marker(kind: type) -> bool:
     return kind.__name__ in _MARKERS and _is_of_library(kind)
 

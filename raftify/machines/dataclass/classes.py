@@ -16,11 +16,11 @@ from inspect import getmembers_static, isabstract
 from types import MemberDescriptorType, NoneType, UnionType
 from typing import Annotated, Any, Final, cast, get_args, get_origin, get_type_hints, is_typeddict
 
+from raftify.entries.models import is_field_info
 from raftify.errors import ConfigError
 from raftify.machines.models import (
     FIELDS_SET,
     generic_origin,
-    is_field_info,
     is_marker,
     is_model,
     library_attributes,
