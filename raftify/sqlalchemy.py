@@ -32,7 +32,7 @@ from functools import cached_property, partial, wraps
 from itertools import islice
 from typing import Any, Final
 
-from raftify.machines.sqlite import SqliteStateMachine
+from raftify.state_machine.sqlite.machine import SqliteStateMachine
 
 try:
     import sqlalchemy as sa

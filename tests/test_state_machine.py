@@ -9,9 +9,9 @@ from typing import BinaryIO
 import pytest
 
 from raftify import AbstractStateMachine, StreamingStateMachine
-from raftify.concurrency.threads import Executors, ThreadWorker
+from raftify.common.threads import Executors, ThreadWorker
 from raftify.errors import ConfigError
-from raftify.node.apply.machine_reads import MachineReads
+from raftify.node.apply.reads import MachineReads
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.condition import StateCondition
 from raftify.state_machine import BinaryWriter

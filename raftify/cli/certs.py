@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command, add_group, add_secret_file, secret_option
 from raftify.cli.output import print_result
-from raftify.config.protection import secrets_of_environment
-from raftify.config.secret import Secret, generate_secret
-from raftify.config.tls import ROLE_DOMAINS
+from raftify.common.config import secrets_of_environment
+from raftify.common.tls import ROLE_DOMAINS, Secret, generate_secret
 from raftify.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -37,6 +37,7 @@ needs, with the errors of `RawNode.step` and of a `Storage`. The files, in the o
     confchange_codec.py    the bytes of a change in the log
 """
 
+from raftify._exports import report_as_public as _report_as_public
 from raftify.core.confchange_codec import (
     decode_conf_change,
     decode_conf_change_v2,
@@ -44,13 +45,10 @@ from raftify.core.confchange_codec import (
     encode_conf_change_v2,
 )
 from raftify.core.config import RaftConfig, ReadOnlyOption
-from raftify.core.entry_size import limit_size
 from raftify.core.progress import ProgressState
-from raftify.core.raw_node import RawNode, SnapshotStatus
+from raftify.core.raw_node import ProgressStatus, RawNode, SnapshotStatus, Status
 from raftify.core.read_only import ReadState
 from raftify.core.ready import LightReady, Ready
-from raftify.core.status import ProgressStatus, Status
-from raftify.core.storage import Storage
 from raftify.core.types import (
     NO_LIMIT,
     ConfChange,
@@ -69,6 +67,8 @@ from raftify.core.types import (
     Snapshot,
     SnapshotMetadata,
     SoftState,
+    Storage,
+    limit_size,
 )
 from raftify.errors import (
     Compacted,
@@ -79,7 +79,6 @@ from raftify.errors import (
     StepPeerNotFound,
     Unavailable,
 )
-from raftify.exports import report_as_public as _report_as_public
 
 __all__ = [
     "NO_LIMIT",

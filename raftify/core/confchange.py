@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
+from raftify.core.progress import Configuration, MapChange, MapChangeType, ProgressTracker
 from raftify.core.quorum import JointConfig, MajorityConfig
-from raftify.core.tracker import Configuration, MapChange, MapChangeType, ProgressTracker
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfState
 from raftify.errors import ConfChangeRejected, InvariantViolation
 

@@ -13,12 +13,10 @@ from typing import Final
 
 from raftify.core.confchange import restore as restore_configuration
 from raftify.core.config import RaftConfig
-from raftify.core.entry_size import data_size
+from raftify.core.progress import ProgressTracker
 from raftify.core.raft_log import RaftLog
 from raftify.core.read_only import ReadOnly, ReadState
 from raftify.core.runs import cut
-from raftify.core.storage import Storage
-from raftify.core.tracker import ProgressTracker
 from raftify.core.types import (
     INVALID_ID,
     INVALID_INDEX,
@@ -31,6 +29,8 @@ from raftify.core.types import (
     MessageType,
     Role,
     SoftState,
+    Storage,
+    data_size,
 )
 from raftify.errors import ConfChangeRejected, InvariantViolation
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from raftify.core.entry_size import fits, limit_size
 from raftify.core.progress import Progress, ProgressState
 from raftify.core.raft_core import RaftCore
 from raftify.core.read_index import release_pending_reads
-from raftify.core.types import INVALID_INDEX, Entry, Message, MessageType, Role
+from raftify.core.types import INVALID_INDEX, Entry, Message, MessageType, Role, fits, limit_size
 from raftify.errors import (
     Compacted,
     InvariantViolation,

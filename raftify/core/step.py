@@ -7,12 +7,16 @@ from types import MappingProxyType
 from typing import Final
 
 from raftify.core import election, follower, leader, read_index
+from raftify.core.confchange import restore
 from raftify.core.election import check_term
+from raftify.core.progress import ProgressTracker
 from raftify.core.raft_core import Handler, HandlerTables
 from raftify.core.read_index import handle_beat
 from raftify.core.replication import handle_append_response
+from raftify.core.runs import are_consecutive
 from raftify.core.snapshot import handle_snapshot_status
-from raftify.core.types import MessageType, Role
+from raftify.core.types import Message, MessageType, Role
+from raftify.errors import ConfChangeRejected, MalformedMessage
 
 _ALL_ROLES: Final[Mapping[MessageType, Handler]] = {
     MessageType.REQUEST_VOTE: election.handle_vote_request,
@@ -73,3 +77,89 @@ BY_ROLE: Final[Mapping[Role, Mapping[MessageType, Handler]]] = MappingProxyType(
 )
 
 HANDLERS: Final = HandlerTables(BY_ROLE, check_term)
+
+
+# ==================================================================================================
+"""Validation of received messages, before they can change the term, role or log.
+
+A checksum detects damage during the transfer. These checks detect messages that no correct leader
+sends, which could otherwise stop this node or corrupt its log.
+"""
+
+
+_READS: Final = frozenset({MessageType.READ_INDEX, MessageType.READ_INDEX_RESP})
+#: One message can raise the term by at most this number. Elections never get that far, and without
+#: a limit one message could use up all 64-bit terms, so that no leader could be elected again.
+MAX_TERM_STEP: Final = 1 << 32
+
+
+def validate_message(message: Message) -> None:
+    """Check that a message has the fields that its type requires, with consistent values.
+
+    Raises:
+        MalformedMessage: an append or a snapshot is invalid, a proposal has no entry, or a read
+            does not have exactly one entry with the context.
+    """
+    msg_type = message.msg_type
+    if msg_type is MessageType.APPEND:
+        _check_append(message)
+    elif msg_type is MessageType.SNAPSHOT:
+        _check_snapshot(message)
+    elif msg_type is MessageType.PROPOSE and not message.entries:
+        raise MalformedMessage(f"proposal without an entry from node {message.from_}")
+    elif msg_type in _READS and len(message.entries) != 1:
+        raise MalformedMessage(
+            f"{msg_type.name} from node {message.from_} must have one entry with the read context, "
+            f"not {len(message.entries)}"
+        )
+
+
+def _check_append(message: Message) -> None:
+    """Check index and term of the entries.
+
+    Raises:
+        MalformedMessage: the indexes are not consecutive, or the terms are not between `log_term`
+            and the message's term in ascending order. Terms never decrease within a log (paper
+            section 5.3), and a leader has no entries of a later term than its own. Or a run has a
+            membership change or an empty entry.
+    """
+    entries = message.entries
+    if entries and not (entries[0].index == message.index + 1 and are_consecutive(entries)):
+        raise MalformedMessage(
+            f"node {message.from_} sent entries after index {message.index} that are not "
+            "consecutive; acknowledging them would lose data"
+        )
+    if any(entry.entry_type or not all(entry.more) for entry in entries if entry.more):
+        raise MalformedMessage(f"node {message.from_} sent a run with an entry that is no proposal")
+    # Terms of entries are at least 1. Only the position before the first entry has term 0.
+    before = max(message.log_term, 1) if entries else message.log_term
+    terms = [before, *[entry.term for entry in entries], message.term]
+    if terms != sorted(terms) or (message.index and not message.log_term):
+        raise MalformedMessage(
+            f"node {message.from_} sent entries with invalid terms after index {message.index} "
+            f"(term {message.log_term}): terms must not decrease, or exceed the message's term "
+            f"{message.term}"
+        )
+
+
+def _check_snapshot(message: Message) -> None:
+    """Check the term and the membership of a snapshot.
+
+    Raises:
+        MalformedMessage: there is no snapshot, its term is higher than the message's, or its
+            membership is invalid.
+    """
+    if message.snapshot is None:
+        raise MalformedMessage(f"snapshot message without a snapshot from node {message.from_}")
+    metadata = message.snapshot.metadata
+    if metadata.term > message.term:
+        raise MalformedMessage(
+            f"node {message.from_} sent a snapshot of term {metadata.term}, which is higher than "
+            f"its own term {message.term}"
+        )
+    try:
+        restore(ProgressTracker(1), metadata.index, metadata.conf_state)
+    except ConfChangeRejected as error:
+        raise MalformedMessage(
+            f"node {message.from_} sent an invalid snapshot at index {metadata.index}: {error}"
+        ) from error

@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 #: byte as three bytes.
 _MAX_ERROR_BYTES: Final = 1000
 _MAX_LOG_BYTES: Final = 4000
-#: Stands for the caller's timeout in a message; see `raftify.errors.timeouts`. It consists of plain
+#: Stands for the caller's timeout in a message; see `raftify.errors.effects`. It consists of plain
 #: words, because clients in other languages show the message without replacing it.
 IN_TIME: Final = "within the timeout"
 #: The next step if machines have different time zones.

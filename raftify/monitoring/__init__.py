@@ -24,26 +24,26 @@ prometheus.py       converts a report to metrics
 
 from typing import TYPE_CHECKING, Final
 
-from raftify.exports import import_lazily as _import_lazily
-from raftify.exports import report_as_public as _report_as_public
-from raftify.peers import ClusterView
+from raftify._exports import import_lazily as _import_lazily
+from raftify._exports import report_as_public as _report_as_public
+from raftify.common.peers import ClusterView
 from raftify.transport.interface import Health
-from raftify.wire.problem import Problem, ProblemKind
 from raftify.wire.report import (
     LatencyHistogram,
     NodeReport,
     PeerMetrics,
+    Problem,
+    ProblemKind,
     ReportedEntry,
     ReportedEvent,
     RunningState,
 )
 
 #: `__getattr__` imports these on first use. The commands that run no node start faster then.
-_LAZY: Final = {"export_metrics": "export:export_metrics", "serve_http": "http:serve_http"}
+_LAZY: Final = {"export_metrics": "serve:export_metrics", "serve_http": "serve:serve_http"}
 
 if TYPE_CHECKING:
-    from raftify.monitoring.export import export_metrics
-    from raftify.monitoring.http import serve_http
+    from raftify.monitoring.serve import export_metrics, serve_http
 else:
 
     def __getattr__(name: str) -> object:

@@ -26,17 +26,17 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import combinations
 from statistics import median_low
-from typing import Final
+from typing import Final, NamedTuple
 
+from raftify.common.peers import Membership, Peer, label_of
 from raftify.core.types import Role
 from raftify.errors import PeerRejected, PeerUnreachable, PermissionDenied, RaftifyError
 from raftify.errors.text import short_line
-from raftify.monitoring.links import RECENT_TIMEOUTS
-from raftify.peers import Membership, label_of
-from raftify.wire.report import NodeReport
+from raftify.wire.report import NodeReport, Problem, ProblemKind
 
 #: A member has caught up if it has applied all entries that were committed this many seconds ago.
 #: A limit in entries would be too high for an idle cluster, or too low for a busy one.
@@ -306,3 +306,272 @@ def _same_cluster(one: NodeReport, other: NodeReport) -> bool:
     """Return False if the two nodes certainly belong to different clusters."""
     fingerprints = {one.cluster_fingerprint, other.cluster_fingerprint} - {""}
     return one.cluster_id == other.cluster_id and len(fingerprints) < 2
+
+
+# ==================================================================================================
+"""The state of each link between two members, as their reports show it. It does no I/O.
+
+Each member sends a *health probe* to each other member once in each election timeout. A link is
+*cut* if no probe has arrived in at least one direction for more than five election timeouts.
+
+A single report cannot show that a link is cut. If node 2 gets no probes from node 3, node 3 may be
+down. But if node 3 reports that it has been sending probes, the network has lost them. So
+`find_links` compares the reports of both ends. It does this once for each status, and
+`symptoms.py` and `causes.py` derive the problems from the result. A link to a member without
+a report never counts as cut.
+
+Example: node 2 has had no probe from node 3 for eight election timeouts, and node 3 had one from
+node 2 a moment ago. Both nodes have run for longer. The link is cut in the direction from 3 to 2.
+
+A link that works, but is slow or loses messages, is found by the members themselves
+(`node/shared/degradation.py`). Its `LinkState` has the `Problem`. These problems come from
+only one report, which names the most links, so that one fault is not shown twice.
+
+A `LinkState` also says whether one end has lost its leader, and has had no Raft message from the
+other end since. Two such voters cannot vote for each other.
+"""
+
+
+#: The reports do not show why a link fails. The log of a member has the error of its connection.
+CHECK_LINK: Final = "read the logs of these members"
+#: A message that is younger than this many election timeouts shows that its sender runs. A node
+#: sends one probe in each election timeout.
+RECENT_TIMEOUTS: Final = 2.5
+#: Election timeouts without a probe after which a link counts as cut.
+CUT_TIMEOUTS: Final = 5
+
+
+@dataclass(frozen=True, slots=True)
+class LinkState:
+    """The state of the link between two members. The defaults describe a good link."""
+
+    #: For how long no probes have arrived in at least one direction; 0 if the link is not cut.
+    cut_seconds: float = 0.0
+    #: The ids of the sender and the receiver, if the link is cut in only this direction.
+    cut_direction: tuple[int, int] | None = None
+    #: One end has no leader, and has had no Raft message from the other end since it lost its
+    #: leader. For two voters, this shows that they cannot vote for each other.
+    is_silent_without_leader: bool = False
+    #: The problem, if the members find that the link is slow or loses messages.
+    degradation: Problem | None = None
+
+    def describe_direction(self, known: Membership) -> str:
+        """Return a remark for a message if only one direction is cut, and otherwise ""."""
+        if self.cut_direction is None:
+            return ""
+        sender, receiver = (label_of(known, node_id) for node_id in self.cut_direction)
+        return f" in the direction from {sender} to {receiver}"
+
+
+#: The links by the ids of their two ends.
+Links = Mapping[frozenset[int], LinkState]
+
+
+def find_links(reports: Mapping[int, NodeReport]) -> Links:
+    """Return the link of each pair of `reports`, and each degraded link, ordered by their ids."""
+    links = {
+        frozenset((i, j)): _compare(one, other)
+        for (i, one), (j, other) in combinations(sorted(reports.items()), 2)
+    }
+    # Use the view of only one member. With a bad network of node 3, one view can name the link
+    # 1-3 and another view the link 2-3. Together they would show one fault as two.
+    views = (
+        [problem for problem in report.degraded if problem.kind is ProblemKind.LINK]
+        for _, report in sorted(reports.items())
+    )
+    for problem in max(views, key=len, default=[]):
+        ends = frozenset((problem.node_id or 0, problem.other_id or 0))
+        links[ends] = replace(links.get(ends, LinkState()), degradation=problem)
+    return {ends: links[ends] for ends in sorted(links, key=sorted)}
+
+
+def _compare(one: NodeReport, other: NodeReport) -> LinkState:
+    forward, back = _probe_silence(one, other), _probe_silence(other, one)
+    silence = max(forward, back)
+    direction = None
+    if forward > CUT_TIMEOUTS and back < RECENT_TIMEOUTS:
+        direction = one.node_id, other.node_id
+    elif back > CUT_TIMEOUTS and forward < RECENT_TIMEOUTS:
+        direction = other.node_id, one.node_id
+    return LinkState(
+        cut_seconds=silence * one.election_timeout if silence > CUT_TIMEOUTS else 0.0,
+        cut_direction=direction,
+        is_silent_without_leader=_lacks_messages(one, other) or _lacks_messages(other, one),
+    )
+
+
+def _probe_silence(sender: NodeReport, receiver: NodeReport) -> float:
+    """Return the election timeouts for which no probe has arrived, although both nodes ran."""
+    if not (
+        sender.node_id in receiver.membership.peers and receiver.node_id in sender.membership.peers
+    ):
+        return 0  # nodes exchange probes only with the members that they know
+    age = receiver.last_probe_seconds.get(sender.node_id, float("inf"))
+    return min(age, sender.probing_seconds, receiver.probing_seconds) / sender.election_timeout
+
+
+def _lacks_messages(sender: NodeReport, receiver: NodeReport) -> bool:
+    """Return True if `receiver` has had no message from `sender` since it lost its leader."""
+    age = receiver.last_contact_seconds.get(sender.node_id)
+    return any(
+        age is None or age > (problem.seconds or 0)
+        for problem in receiver.problems
+        if problem.kind is ProblemKind.LEADER
+    )
+
+
+# ==================================================================================================
+"""Says how far the join of each new node is. It does no I/O.
+
+A node that joins is behind the leader, and a large snapshot can take many minutes. That is normal.
+So a join is a problem only while it makes no progress, or while its node does not answer.
+"""
+
+
+#: A join without progress for this many seconds is a problem.
+_STALLED_JOIN_SECONDS: Final = 10.0
+
+
+def find_joins(observed: Observations, now: float) -> Iterator[Problem]:
+    """Yield the state of each join. `is_warning` is True if the join makes progress."""
+    leader = observed.leader()
+    changed = observed.seconds_since_change(now)
+    for i in observed.joining_ids():
+        text = f"{observed.label(i)} is joining"
+        report = observed.reports().get(i)
+        if leader is None or report is None:
+            text += f": read its log, or run `raftify-cli member remove ADDR -- {i}`"
+            yield Problem(ProblemKind.JOINING, text, node_id=i, seconds=changed)
+            continue
+        ages = [changed, report.progress_seconds]
+        if not leader.has_last_snapshot_failed:
+            ages.append(leader.follower_snapshot_seconds)
+        idle = min((age for age in ages if age is not None), default=0.0)
+        text += f": {_describe_join(report, leader)}"
+        if idle < _STALLED_JOIN_SECONDS:
+            yield Problem(ProblemKind.JOINING, text, is_warning=True)
+        else:
+            text += ". It makes no progress: read its log and that of the leader"
+            yield Problem(ProblemKind.JOINING, text, node_id=i, seconds=idle)
+
+
+def _describe_join(report: NodeReport, leader: NodeReport) -> str:
+    """Say how far the join of the node with `report` is."""
+    if report.applied:
+        return f"it has applied {report.applied:,} of {leader.committed:,} entries"
+    if received := report.snapshot_file_bytes:
+        return f"it has received {received:,} of about {leader.snapshot_bytes:,} snapshot bytes"
+    written = leader.follower_snapshot_seconds
+    if written is not None and written < _STALLED_JOIN_SECONDS:
+        return f"the leader has written {leader.snapshot_file_bytes:,} bytes of a snapshot for it"
+    return "it has received no data yet"
+
+
+# ==================================================================================================
+"""ClusterStatus: the state of a cluster, as `raftify-cli status` and the console show it.
+
+`diagnosis.py` derives it from the responses of the nodes. The names of the fields are the keys in
+the JSON of `status`, so scripts depend on them.
+"""
+
+
+#: A warning of these kinds describes a fault that has ended, and that can happen again.
+_PAST_FAULTS: Final = (ProblemKind.FAILED_ENTRY, ProblemKind.METHOD, ProblemKind.EVENT_LOOP)
+
+
+def is_past_fault(problem: Problem) -> bool:
+    """Return True if the age of `problem` is that of its last occurrence, and not of its start."""
+    return problem.kind in _PAST_FAULTS and problem.is_warning and not problem.is_degradation
+
+
+@dataclass(slots=True)
+class MemberStatus:
+    """One row of the table of members in `raftify-cli status`. An unknown value is None."""
+
+    node_id: int
+    address: str
+    name: str
+    role: str = "no answer"
+    error: str | None = None
+    term: int | None = None
+    last_contact_seconds: float | None = None
+    compacted_index: int | None = None
+    applied: int | None = None
+    committed: int | None = None
+    last_index: int | None = None
+    lag: int | None = None
+    data_bytes: int | None = None
+    snapshot_age_seconds: float | None = None
+    version: str | None = None
+    certificate_days_left: float | None = None
+    disk_seconds: float | None = None
+    loop_seconds: float | None = None
+    round_trip_seconds: float | None = None
+    machine_version: int | None = None
+    entry_classes_hash: str | None = None
+
+    def release(self) -> str | None:
+        """Return the version and the hash of the entry classes, such as "2/1a2b3c4d"."""
+        parts = self.machine_version, self.entry_classes_hash
+        return "/".join(str(part) for part in parts if part) or None
+
+
+class StatusLine(NamedTuple):
+    """A further line of the status, such as "label: text"."""
+
+    label: str
+    text: str
+
+
+@dataclass(slots=True)
+class ClusterStatus:
+    """The state of a cluster.
+
+    `has_leader` is True if the leader answers, or if a member that answers receives its messages.
+    It is False if so many voters have no leader that the rest is no majority, also during an
+    election. Otherwise it is None: unknown. `leader_id` is 0 unless it is True.
+
+    `security` is the weakest `NodeReport.security` of the members that answer. `has_digest` is
+    False if the state machine of one of them lacks `digest`, so that its state is not compared.
+    `joins` says how far each join is that makes progress. Such a join is no problem.
+    `cluster_version` is the highest one that a member has reached; None if that is unknown.
+    """
+
+    healthy: bool
+    cluster_id: str
+    has_leader: bool | None
+    leader_id: int
+    problems: list[Problem]
+    members: list[MemberStatus]
+    security: str | None = None
+    has_digest: bool = True
+    joins: list[str] = field(default_factory=list)
+    cluster_version: int | None = None
+
+    def label(self, node_id: int | None) -> str:
+        """Return the machine name and the id of a member, for messages."""
+        peers = {m.node_id: Peer(m.node_id, m.address, name=m.name) for m in self.members}
+        return label_of(Membership(peers=peers), node_id or 0)
+
+    def further_lines(self) -> list[StatusLine]:
+        """Return the lines between the problems and the members."""
+        lines = [StatusLine("join", text) for text in self.joins]
+        if self.cluster_version is not None:
+            text = f"the cluster is at version {self.cluster_version}"
+            if self.has_one_release():
+                text += f", and each member has {self.members[0].release()}"
+            lines.append(StatusLine("release", text))
+        return lines
+
+    def has_one_release(self) -> bool:
+        """Return True if `further_lines` names the release of all members."""
+        releases = {member.release() for member in self.members}
+        return len(releases) == 1 and None not in releases
+
+    def public_text(self, problem: Problem) -> str:
+        """Return a general text for a problem whose own text can quote data, and otherwise ""."""
+        if problem.kind is ProblemKind.STATE_MACHINE:
+            return f"the state machine of {self.label(problem.node_id)} has failed or is blocked"
+        if not isinstance(problem.kind, ProblemKind):
+            return f"{self.label(problem.node_id)} has a problem of the kind `{problem.kind}`"
+        return ""

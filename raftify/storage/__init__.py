@@ -14,13 +14,12 @@ recoverable.py      checks the data of a stopped node before a recovery
 history/            for tools: `LogReader`, the archive of compacted entries, and backup files
 """
 
-from raftify.exports import report_as_public as _report_as_public
-from raftify.storage.history.log_archive import ArchiveReader
-from raftify.storage.history.log_reader import LogReader
+from raftify._exports import report_as_public as _report_as_public
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
-from raftify.storage.key_value.interface import KeyValueStore
-from raftify.storage.key_value.storage import KeyValueStorage
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.key_value import KeyValueStorage, KeyValueStore
+from raftify.storage.lmdb import LmdbStorage
+from raftify.storage.log_archive import ArchiveReader
+from raftify.storage.log_reader import LogReader
 from raftify.storage.memory import MemStorage
 
 __all__ = [

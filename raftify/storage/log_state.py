@@ -34,6 +34,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from raftify.common.peers import Membership, Peer
 from raftify.core.runs import are_consecutive
 from raftify.core.types import (
     INVALID_ID,
@@ -55,7 +56,6 @@ from raftify.errors import (
     StorageIdentityMismatch,
     Unavailable,
 )
-from raftify.peers import Membership, Peer
 from raftify.storage.interface import StoreIdentity, WriteBatch
 from raftify.wire.records import SnapshotDescriptor
 

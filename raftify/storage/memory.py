@@ -16,10 +16,9 @@ import zlib
 from dataclasses import dataclass
 from typing import BinaryIO
 
-from raftify.core.entry_size import limit_size
-from raftify.core.types import INVALID_ID, Entry, RaftState, Snapshot
+from raftify.common.peers import Membership
+from raftify.core.types import INVALID_ID, Entry, RaftState, Snapshot, limit_size
 from raftify.errors import SnapshotOutOfDate, StorageCorrupted, StorageError
-from raftify.peers import Membership
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
 from raftify.storage.log_state import (
     LogState,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-from raftify.entries.time_source import EPOCH, TimeSource
 from raftify.errors import ConfigError
+from raftify.state_machine.time_source import EPOCH, TimeSource
 
 _MICROSECOND = timedelta(microseconds=1)
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, get_overloads
 
 from raftify import blocking
-from raftify.blocking.wrappers import FORMS, ContextWrapper
+from raftify.api.blocking import FORMS, ContextWrapper
 
 FILE = Path(inspect.getfile(blocking)).with_suffix(".pyi")
 HEADER = """\

@@ -16,13 +16,13 @@ import pytest
 
 from raftify import Config, LmdbStorage, MemStorage, Peers, Raft, RaftServiceClient, create_client
 from raftify.api.admin import NodeAdmin
-from raftify.api.wait import Wait
-from raftify.client.client import ClientAdmin
-from raftify.config import TlsConfig
+from raftify.api.client.client import ClientAdmin
+from raftify.api.watch import Wait
+from raftify.common.peers import Address
+from raftify.common.tls import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
 from raftify.monitoring import export_metrics, serve_http
-from raftify.peers import Address
 from raftify.storage import ArchiveReader, KeyValueStorage, LogReader
 from tests.api import bad_calls
 from tests.api.bad_calls import (

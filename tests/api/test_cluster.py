@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftify.api.raft import Raft
+from raftify.common.peers import InitialRole, Peer, Peers
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     AddressInUse,
@@ -22,7 +23,6 @@ from raftify.errors import (
     StorageIdentityMismatch,
     StoreIdMismatch,
 )
-from raftify.peers import InitialRole, Peer, Peers
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally, Tally

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftify import ConfigError, Raft, blocking, create_client
-from raftify.api.arguments import cluster_settings
+from raftify.api.creation import cluster_settings
 from raftify.cli.main import make_parser
 from tests.support.machines import Tally
 

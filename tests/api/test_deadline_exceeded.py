@@ -8,7 +8,7 @@ import pickle
 import pytest
 
 from raftify import DeadlineExceeded, OutcomeUnknown
-from raftify.errors.timeouts import timed_out
+from raftify.errors.effects import timed_out
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from raftify.api.client.client import create_client
 from raftify.api.raft import Raft
-from raftify.client import create_client
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     ConfChangeRejected,
@@ -20,7 +20,7 @@ from raftify.errors import (
     StorageError,
     StorageLocked,
 )
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.lmdb import LmdbStorage
 from raftify.storage.memory import MemStorage
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally

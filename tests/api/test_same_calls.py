@@ -8,7 +8,7 @@ import pytest
 
 from raftify import Raft, RaftServiceClient
 from raftify.api.admin import NodeAdmin
-from raftify.client.client import ClientAdmin
+from raftify.api.client.client import ClientAdmin
 from tests.api.bad_calls import public_calls
 
 #: The parameters that only one class has, with the reason.

@@ -24,8 +24,8 @@ from raftify import (
     SqliteStateMachine,
     blocking,
 )
-from raftify.entries.rejections import decode_details, encode_details
-from raftify.errors.rejection import Rejection
+from raftify.errors.effects import Rejection
+from raftify.state_machine.encoding.codec import decode_details, encode_details
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.support.ports import free_port
 

@@ -21,8 +21,8 @@ import pytest
 
 import raftify
 from raftify import AbstractStateMachine, Config, MemStorage, blocking
-from raftify.blocking import loop_thread
-from raftify.blocking.wrappers import FORMS, blocking_function
+from raftify.api import blocking as loop_thread
+from raftify.api.blocking import FORMS, blocking_function
 from raftify.errors import (
     ApplyFailed,
     ConfigError,

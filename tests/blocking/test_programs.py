@@ -61,7 +61,7 @@ def test_an_event_after_the_end_of_the_interpreter_does_not_crash(
 ) -> None:
     program = """
         import asyncio, ctypes
-        from raftify.blocking.loop_thread import run
+        from raftify.api.blocking import run
         reader, writer = os.pipe()
         async def listen():
             asyncio.get_running_loop().add_reader(reader, print, "event")

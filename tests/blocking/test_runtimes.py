@@ -17,7 +17,7 @@ import grpc
 import pytest
 
 from raftify import blocking
-from raftify.concurrency.subprocesses import subprocess_environment
+from raftify.common.process import subprocess_environment
 from tests.support.machines import PlainTally
 from tests.support.ports import free_address
 from tests.support.programs import output_of
@@ -207,7 +207,7 @@ def test_a_child_without_the_threads_of_grpc_gets_an_error(
     start = f"import os; os.environ['GRPC_ENABLE_FORK_SUPPORT'] = '{support}'\n"
     program = f"""
         import asyncio, grpc, time
-        from raftify.grpc_fixes.grpc_forks import _core_threads
+        from raftify.common.forks import _core_threads
         async def open_channel():
             return grpc.aio.insecure_channel(ADDRESS)
         other = {other_code}

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from examples.kvstore.log_store import SqliteStore
-from raftify.config import Config
+from raftify.common.config import Config
+from raftify.common.peers import Membership, Peer, Peers
 from raftify.core.confchange_codec import encode_conf_change_v2
 from raftify.core.types import (
     ConfChangeSingle,
@@ -19,9 +20,8 @@ from raftify.core.types import (
     EntryType,
     HardState,
 )
-from raftify.peers import Membership, Peer, Peers
 from raftify.storage import KeyValueStorage, LmdbStorage
-from raftify.storage.history.backup_file import BackupHeader, encode_backup_entries
+from raftify.storage.backup_file import BackupHeader, encode_backup_entries
 from raftify.storage.interface import StoreIdentity, WriteBatch
 from raftify.storage.records.store import RecordStorage
 from raftify.wire.records import ReserveId, SnapshotDescriptor, encode_command, encode_peers

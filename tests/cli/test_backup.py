@@ -24,9 +24,8 @@ from examples.kvstore.log_store import SqliteStore
 from raftify.cli.backup import _delete_old
 from raftify.cli.main import main
 from raftify.cli.output import ProgressReport
-from raftify.cli.repair_cluster import _Answers
-from raftify.cli.repair_directory import LogSummary
-from raftify.cluster.open_store import open_backend
+from raftify.cli.repair import LogSummary, _Answers
+from raftify.common.peers import MAX_FEATURE_LEVEL
 from raftify.errors import (
     Compacted,
     ConfigError,
@@ -35,11 +34,9 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
-from raftify.peers import MAX_FEATURE_LEVEL
-from raftify.storage.history.backup_file import (
-    read_backup,
-)
-from raftify.storage.key_value.interface import Backend
+from raftify.node.start.open_store import open_backend
+from raftify.storage.backup_file import read_backup
+from raftify.storage.key_value import Backend
 from raftify.transport.interface import BackupWriter
 from raftify.wire.records import BackupChunk
 from tests.cli.log_directories import SQLITE, sample
@@ -80,7 +77,7 @@ def backup(responses: Any, *arguments: object, address: str = "a:1") -> int:
 def restore(file: Path, directory: Path, *options: str, now: float = 1.8e9) -> int:
     """Run the command at the time `now`. No member answers; `test_repair.py` has the others."""
     with (
-        patch("raftify.cli.repair_cluster._ask", return_value=_Answers([], [], {})),
+        patch("raftify.cli.repair._ask", return_value=_Answers([], [], {})),
         patch("time.time", return_value=now),
     ):
         return main(["restore", str(file), f"--data-dir={directory}", "--address=b:1", *options])

@@ -16,7 +16,7 @@ from raftify.cli.format import MachineDecoder, import_callable
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.core.types import ConfState, Entry, HardState, Snapshot, SnapshotMetadata
 from raftify.errors import ConfigError
-from raftify.health.report import EntryDecoder
+from raftify.node.status.report import EntryDecoder
 from raftify.storage.interface import WriteBatch
 from raftify.wire.records import SnapshotDescriptor
 from tests.cli import sample_program

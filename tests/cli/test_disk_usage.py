@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftify.cli.describe_directory import read_metadata
+from raftify.cli.describe import read_metadata
 from raftify.storage import LogReader
 from tests.cli.log_directories import create_sample_log
 

@@ -14,10 +14,10 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from raftify.cli.main import main
-from raftify.cli.repair_directory import LoggedMember, LogSummary
-from raftify.concurrency.stacks import format_stacks
+from raftify.cli.repair import LoggedMember, LogSummary
+from raftify.common.peers import fingerprint
+from raftify.common.process import format_stacks
 from raftify.errors import PeerUnreachable
-from raftify.peers import fingerprint
 from raftify.testing.simulation.loop import SimulatedLoop
 from raftify.wire.report import NodeReport
 from tests.cli.log_directories import ADDRESSES, create_survivor, open_storage, sample

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftify import DataclassStateMachine, blocking, create_client
-from raftify.server.environment import Environment
+from raftify.node.environment import Environment
 from tests.cli.test_reject import status_with
 from tests.support.cli_process import Servers
 

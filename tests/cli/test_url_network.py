@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.cli.url_network import UrlNetwork
+from raftify.cli.options import UrlNetwork
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real

@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from raftify import Config, RaftServiceClient, TlsConfig, create_client
-from raftify.client.client import InternalClient
+from raftify.api.client.client import InternalClient
 from raftify.errors import NoLeader, PeerUnreachable, PermissionDenied
 from raftify.transport import connect
 from raftify.transport.connection import channel as channels

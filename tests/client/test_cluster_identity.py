@@ -10,8 +10,8 @@ from unittest.mock import AsyncMock, patch
 import pytest
 
 from raftify import create_client
+from raftify.common.peers import Membership
 from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, PeerRejected
-from raftify.peers import Membership
 from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.cluster import virtual_time

@@ -6,14 +6,14 @@ from unittest.mock import patch
 import pytest
 
 from raftify import RejectEntry
-from raftify.client.confirmed_reads import MIN_PATIENCE, PERIOD, RETRY
+from raftify.api.client.confirmed_reads import MIN_PATIENCE, PERIOD, RETRY
 from raftify.core.raw_node import RawNode
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import DeadlineExceeded, NoLeader, NotLeader
-from raftify.node.loop.commit_broadcaster import CommitBroadcaster
-from raftify.server.client_handlers import ClientHandlers
+from raftify.node.calls.from_clients import ClientHandlers
+from raftify.node.loop.pacing import CommitBroadcaster
 from raftify.testing.simulation import LinkConditions
-from raftify.wire.confirmation import Confirmation
+from raftify.wire.records import Confirmation
 from tests.node.repeated_calls.test_callers import restore, take_backup
 from tests.support.inspection import inside
 from tests.support.machines import Orders

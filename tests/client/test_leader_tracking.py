@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from raftify.client import RaftServiceClient
-from raftify.client.endpoints import PROBE_TIMEOUT, RETIREMENT, STOPPING_TIME
-from raftify.concurrency.backoff import MAX_DELAY
+from raftify.api.client.client import RaftServiceClient
+from raftify.api.client.endpoints import PROBE_TIMEOUT, RETIREMENT, STOPPING_TIME
+from raftify.common.tasks import MAX_DELAY
 from raftify.errors import (
     ConfChangeRejected,
     DeadlineExceeded,

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from raftify.client import create_client
+from raftify.api.client.client import create_client
+from raftify.common.peers import Peer
 from raftify.core.types import ConfChangeSingle, ConfChangeType
-from raftify.peers import Peer
 from raftify.wire.records import decode_peers
 from tests.support.fake_cluster import served_cluster
 from tests.support.simulation import until

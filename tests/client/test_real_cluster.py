@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.client import RaftServiceClient, create_client
+from raftify.api.client.client import RaftServiceClient, create_client
 from raftify.errors import OutcomeUnknown
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally

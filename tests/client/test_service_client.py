@@ -10,7 +10,8 @@ from typing import Self
 
 import pytest
 
-from raftify.client import RaftServiceClient, create_client
+from raftify.api.client.client import RaftServiceClient, create_client
+from raftify.common.peers import Peer, Peers
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -24,7 +25,6 @@ from raftify.errors import (
     PeerUnreachable,
     RaftifyError,
 )
-from raftify.peers import Peer, Peers
 from raftify.state_machine import AbstractLogEntry
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.records import decode_peers

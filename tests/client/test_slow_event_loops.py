@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.client import create_client
+from raftify.api.client.client import create_client
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
 

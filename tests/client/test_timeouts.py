@@ -19,7 +19,7 @@ from raftify.errors import (
     RaftifyError,
     RejectEntry,
 )
-from raftify.errors.timeouts import name_timeout, timed_out
+from raftify.errors.effects import name_timeout, timed_out
 from raftify.testing.simulation import SimulatedCluster
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.codec import decode_error, encode_error

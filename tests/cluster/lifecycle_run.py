@@ -13,9 +13,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from random import Random
 
-from raftify.cluster.discovery import ClusterSettings
 from raftify.core.types import INVALID_INDEX
 from raftify.errors import RaftifyError
+from raftify.node.start.discovery import ClusterSettings
 from raftify.testing.fault_injection.runner import RunReport
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.invariants.durability import DurableOnQuorum

@@ -9,7 +9,7 @@ import asyncio
 
 import pytest
 
-from raftify.cluster.checks import check_active_quorum
+from raftify.common.peers import Membership, Peer
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -18,7 +18,7 @@ from raftify.core.types import (
     ConfState,
 )
 from raftify.errors import ConfChangeRejected, NodeRemoved, OutcomeUnknown, RaftifyError
-from raftify.peers import Membership, Peer
+from raftify.node.members.checks import check_active_quorum
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from tests.support.machines import Tally
 from tests.support.simulation import membership, simulated

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.cluster.checks import normalize_conf_change
+from raftify.common.peers import Membership, Peer, Peers
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState
 from raftify.errors import ConfChangeRejected, ConfigError, JoinRejected
-from raftify.node.loop.conf_applier import added_peers
-from raftify.peers import Membership, Peer, Peers
+from raftify.node.loop.conf_changes import added_peers
+from raftify.node.members.checks import normalize_conf_change
 from raftify.wire.records import decode_membership, encode_membership, encode_peers
 
 

@@ -11,7 +11,8 @@ from contextlib import suppress
 
 import pytest
 
-from raftify.client import RaftServiceClient
+from raftify.api.client.client import RaftServiceClient
+from raftify.common.peers import Membership
 from raftify.errors import (
     ConfChangeRejected,
     NoLeader,
@@ -19,7 +20,6 @@ from raftify.errors import (
     PeerUnreachable,
     PendingConfChange,
 )
-from raftify.peers import Membership
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import without_store_ids
 from tests.support.simulation import simulated, tally

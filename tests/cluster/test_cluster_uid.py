@@ -12,22 +12,17 @@ from pathlib import Path
 
 import pytest
 
-from raftify.cluster.first_membership import first_membership
+from raftify.common.peers import InitialRole, Membership, Peer, Peers
 from raftify.errors import (
     NodeRemoved,
     PeerRejected,
     RaftifyError,
     StoreIdMismatch,
 )
-from raftify.peers import InitialRole, Membership, Peer, Peers
+from raftify.node.start.discovery import first_membership
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.transport.handshake import caller_metadata, check_caller, peer_metadata, read_handshake
 from raftify.transport.interface import Handshake
-from raftify.transport.protocol.handshake import (
-    caller_metadata,
-    check_caller,
-    peer_metadata,
-    read_handshake,
-)
 from raftify.wire.records import decode_membership, encode_membership
 from tests.node.rejections import reject, service_of
 from tests.support.inspection import inside
@@ -207,7 +202,7 @@ def test_only_a_uid_with_store_ids_depends_on_the_release(monkeypatch: pytest.Mo
     """A program can repeat `initialize` after an upgrade."""
     without, with_store = [Peer(1, "a:1")], [Peer(1, "a:1", "store")]
     before = [first_membership("x", peers).cluster_uid for peers in (without, with_store)]
-    monkeypatch.setattr("raftify.cluster.first_membership.MAX_FEATURE_LEVEL", 99)
+    monkeypatch.setattr("raftify.node.start.discovery.MAX_FEATURE_LEVEL", 99)
     assert first_membership("x", without).cluster_uid == before[0]
     assert first_membership("x", with_store).cluster_uid != before[1]
 

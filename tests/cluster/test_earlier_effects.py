@@ -10,11 +10,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftify.api import join_leave
+from raftify.api import raft as join_leave
 from raftify.cli.cluster import _remove
 from raftify.core.types import ConfState
 from raftify.errors import ConfChangeRejected, NoLeader, OutcomeUnknown
-from raftify.node.leader.calls import LeaderClient
+from raftify.node.members.leader_calls import LeaderClient
 from raftify.testing.simulation import SimulatedCluster
 from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster

@@ -11,8 +11,8 @@ from contextlib import suppress
 
 import pytest
 
+from raftify.common.peers import Peer
 from raftify.errors import RaftifyError
-from raftify.peers import Peer
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside
 from tests.support.machines import PlainTally

@@ -12,7 +12,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftify.concurrency.threads import Executors
+from raftify.common.peers import Membership, Peers
+from raftify.common.threads import Executors
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -26,8 +27,7 @@ from raftify.errors import (
     PendingConfChange,
     RaftifyError,
 )
-from raftify.node.shared.loop_queue import ReadyLoopQueue
-from raftify.peers import Membership, Peers
+from raftify.node.shared.queue import ReadyLoopQueue
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside
 from tests.support.simulation import FEW_HEARTBEATS, follower, membership, one, simulated, tally

@@ -11,6 +11,7 @@ from dataclasses import replace
 import grpc
 import pytest
 
+from raftify.common.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
 from raftify.core.raw_node import RawNode
 from raftify.core.types import Entry
 from raftify.errors import (
@@ -19,16 +20,11 @@ from raftify.errors import (
     StorageError,
     is_retryable,
 )
-from raftify.node.shared.loop_queue import ReadyLoopQueue
-from raftify.peers import MAX_FEATURE_LEVEL, MIN_FEATURE_LEVEL
+from raftify.node.shared.queue import ReadyLoopQueue
 from raftify.testing.simulation import SimulatedCluster
 from raftify.transport.connection.rpc_errors import error_of_call
+from raftify.transport.handshake import check_caller, peer_metadata, read_handshake
 from raftify.transport.interface import Handshake
-from raftify.transport.protocol.handshake import (
-    check_caller,
-    peer_metadata,
-    read_handshake,
-)
 from tests.node.rejections import service_of
 from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from raftify.common.peers import Membership, Peers
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import ConfChangeRejected, OutcomeUnknown, RaftifyError, StoreIdMismatch
-from raftify.node.shared.loop_queue import ReadyLoopQueue
-from raftify.peers import Membership, Peers
-from raftify.storage.history.backup_file import find_header
+from raftify.node.shared.queue import ReadyLoopQueue
+from raftify.storage.backup_file import find_header
 from raftify.storage.log_state import bootstrap_state
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.node.snapshots.test_backups import download

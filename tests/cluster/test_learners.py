@@ -8,11 +8,11 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from raftify.cluster.join import ask_to_join
-from raftify.cluster.promotion import JoiningMembers
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfChangeRejected, DeadlineExceeded, StateMachineError
+from raftify.node.members.changes import JoiningMembers
 from raftify.node.shared.context import NodeContext
+from raftify.node.start.bootstrap import ask_to_join
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.wire.records import encode_peers
 from raftify.wire.report import RunningState

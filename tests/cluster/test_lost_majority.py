@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftify.cli.main import main
+from raftify.common.peers import Peers
 from raftify.errors import NoLeader, StorageError, StorageIdentityMismatch
-from raftify.peers import Peers
 from raftify.storage.records.directory import set_aside_log
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address

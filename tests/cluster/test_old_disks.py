@@ -21,7 +21,7 @@ from raftify.errors import (
     StorageFull,
 )
 from raftify.storage.records.store import RecordStorage
-from raftify.storage.restart_files import RestartFiles
+from raftify.storage.snapshot_files import RestartFiles
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.report import RunningState
 from tests.support.inspection import inside

@@ -11,7 +11,7 @@ import pytest
 
 from examples.kvstore.log_store import SqliteStore
 from raftify import Config, LmdbStorage, Peers, Raft, RaftConfig
-from raftify.concurrency.tasks import InterruptedBlock
+from raftify.common.tasks import InterruptedBlock
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from raftify.cluster.own_membership import OwnMembership
-from raftify.concurrency.tasks import BackgroundTasks
-from raftify.config import Config
+from raftify.common.config import Config
+from raftify.common.peers import Membership, Peer, Peers
+from raftify.common.tasks import BackgroundTasks
 from raftify.core.types import Message
-from raftify.node.shared.start_stop import NodeSetup
-from raftify.peers import Membership, Peer, Peers
+from raftify.node.members.own_membership import OwnMembership
+from raftify.node.shared.state import NodeSetup
 
 
 class RecordingTransport:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftify import ClusterJoinTicket, Peer, Raft
+from raftify.common.peers import Address
 from raftify.errors import ConfigError, DeadlineExceeded, NoLeader
-from raftify.peers import Address
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from raftify import LmdbStorage, Peers, Raft
-from raftify.cluster.open_store import prepare_store
-from raftify.config import Config
+from raftify.common.config import Config
+from raftify.common.peers import Address
 from raftify.errors import ConfigError, RaftifyError, StateMachineError, StorageCorrupted
-from raftify.peers import Address
+from raftify.node.start.open_store import prepare_store
 from raftify.storage import MemStorage, StableStorage, WriteBatch
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster

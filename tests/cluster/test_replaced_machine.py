@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from raftify.common.peers import Membership, Peer
 from raftify.core.types import ConfState
-from raftify.health.readiness import Readiness
-from raftify.peers import Membership, Peer
+from raftify.node.status.metrics import Readiness
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from tests.support.inspection import inside
 from tests.support.lifecycle import Client, Journal, Machine, add_machines, start, with_machines

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from raftify.common.peers import Peers
 from raftify.errors import DeadlineExceeded
-from raftify.peers import Peers
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.support.lifecycle import (
     Journal,

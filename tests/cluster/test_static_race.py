@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.cluster.bootstrap import ClusterBootstrap
-from raftify.peers import Membership
+from raftify.common.peers import Membership
+from raftify.node.start.bootstrap import ClusterBootstrap
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 

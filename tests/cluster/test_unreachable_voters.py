@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftify.common.peers import Peer
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,
@@ -11,7 +12,6 @@ from raftify.core.types import (
     ConfChangeV2,
 )
 from raftify.errors import ConfChangeRejected, DeadlineExceeded
-from raftify.peers import Peer
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.wire.records import encode_peers
 from tests.support.inspection import inside

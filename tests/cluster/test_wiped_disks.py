@@ -12,8 +12,8 @@ from dataclasses import replace
 
 import pytest
 
-from raftify.cluster.own_membership import OwnMembership
 from raftify.errors import CommittedLogConflict
+from raftify.node.members.own_membership import OwnMembership
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside
 from tests.support.simulation import simulated

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftify.concurrency.iterators import ClosableIterator
+from raftify.common.tasks import ClosableIterator
 from raftify.errors import ConfigError
 
 

@@ -6,8 +6,7 @@ import asyncio
 
 import pytest
 
-from raftify.concurrency.prompt import PromptFuture, Pump
-from raftify.concurrency.tasks import settle
+from raftify.common.tasks import PromptFuture, Pump, settle
 
 
 async def test_the_first_waiter_of_a_prompt_future_continues_inside_finish() -> None:

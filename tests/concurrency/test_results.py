@@ -5,8 +5,7 @@ import contextvars
 
 import pytest
 
-from raftify.concurrency.prompt import PromptFuture
-from raftify.concurrency.results import set_results
+from raftify.common.tasks import PromptFuture, set_results
 
 pytestmark = pytest.mark.real
 

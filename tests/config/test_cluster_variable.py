@@ -8,7 +8,7 @@ import pytest
 
 from raftify import Config, LmdbStorage, MemStorage, Raft, create_client
 from raftify.cli.main import make_parser
-from raftify.config.secret import generate_secret
+from raftify.common.tls import generate_secret
 from raftify.errors import ConfigError, StorageIdentityMismatch, TransportError
 from tests.support.inspection import inside
 from tests.support.machines import Tally

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from raftify import Config, InitialRole, Peer, Peers, RaftConfig
-from raftify.config.protection import with_environment
-from raftify.config.secret import generate_secret
+from raftify.common.config import with_environment
+from raftify.common.tls import generate_secret
 from raftify.core import ReadOnlyOption
 from raftify.errors import ConfigError, StorageError
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.lmdb import LmdbStorage
 
 FILE = """
 cluster_id = "orders"

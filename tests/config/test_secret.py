@@ -13,8 +13,8 @@ from raftify import Config, MemStorage, Raft, TlsConfig, create_client
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main, make_parser
 from raftify.cli.options import client_config
 from raftify.cli.serve import _load_config
-from raftify.config.protection import check_protected, with_arguments, with_environment
-from raftify.config.secret import generate_secret
+from raftify.common.config import check_protected, with_arguments, with_environment
+from raftify.common.tls import generate_secret
 from raftify.errors import ConfigError
 from raftify.testing import MemoryNetwork
 from raftify.transport.connection.tls import files_of

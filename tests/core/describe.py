@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftify.core.progress import Progress, ProgressState
+from raftify.core.raw_node import describe_conf_state
 from raftify.core.ready import Ready
-from raftify.core.status import describe_conf_state
 from raftify.core.types import Entry, EntryType, HardState, Message, Snapshot, SoftState
 
 _PROGRESS_STATES = {

@@ -7,9 +7,9 @@ import copy
 import pytest
 
 from raftify.core.confchange import Changer, check_invariants, restore
+from raftify.core.progress import Configuration, ProgressTracker
 from raftify.core.quorum import JointConfig, MajorityConfig
-from raftify.core.status import describe_configuration
-from raftify.core.tracker import Configuration, ProgressTracker
+from raftify.core.raw_node import describe_configuration
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfState
 from raftify.errors import ConfChangeRejected, InvariantViolation
 

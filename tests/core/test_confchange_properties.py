@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftify.core.confchange import Changer, check_invariants, restore
-from raftify.core.status import describe_configuration
-from raftify.core.tracker import ProgressTracker
+from raftify.core.progress import ProgressTracker
+from raftify.core.raw_node import describe_configuration
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfState
 from raftify.errors import ConfChangeRejected
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftify.core.confchange import Changer
-from raftify.core.status import describe_configuration
-from raftify.core.tracker import ProgressTracker
+from raftify.core.progress import ProgressTracker
+from raftify.core.raw_node import describe_configuration
 from raftify.core.types import ConfChangeSingle, ConfChangeType
 from raftify.errors import ConfChangeRejected
 from tests.core.datadriven import Directive, conformance_files, run

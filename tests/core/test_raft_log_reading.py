@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.entry_size import entry_wire_size, fits, limit_size
 from raftify.core.raft_log import RaftLog
 from raftify.core.types import (
     NO_LIMIT,
     Entry,
     EntryType,
+    entry_wire_size,
+    fits,
+    limit_size,
 )
 from raftify.errors import (
     Compacted,

@@ -6,9 +6,9 @@ from unittest.mock import patch
 import pytest
 
 from raftify.core import Entry, EntryType, Message, MessageType
+from raftify.core.raft_log import Unstable
 from raftify.core.runs import count_entries, cut, singles, term_at
-from raftify.core.unstable import Unstable
-from raftify.core.validate import validate_message
+from raftify.core.step import validate_message
 from raftify.errors import CommittedLogConflict, MalformedMessage
 from tests.core.network import storage_with_log, take_messages
 from tests.support.core.raw_nodes import new_raw_node

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.progress import Progress, ProgressState
+from raftify.core.progress import (
+    Configuration,
+    MapChangeType,
+    Progress,
+    ProgressState,
+    ProgressTracker,
+)
 from raftify.core.quorum import JointConfig, MajorityConfig, VoteResult
-from raftify.core.tracker import Configuration, MapChangeType, ProgressTracker
 from raftify.core.types import ConfState
 
 ADD = MapChangeType.ADD

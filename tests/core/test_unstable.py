@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.entry_size import approximate_size
-from raftify.core.types import Snapshot, SnapshotMetadata
-from raftify.core.unstable import Unstable
+from raftify.core.raft_log import Unstable
+from raftify.core.types import Snapshot, SnapshotMetadata, approximate_size
 from raftify.errors import InvariantViolation
 from tests.core.network import entries
 

@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from raftify.concurrency.tasks import settle
-from raftify.config.secret import generate_secret
+from raftify.common.tasks import settle
+from raftify.common.tls import generate_secret
 from raftify.transport.custom.transport import TOO_LARGE
 from tests.docs.pages.blocks import blocks_of
 from tests.support.pages import DOCS

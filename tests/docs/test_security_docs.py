@@ -14,9 +14,9 @@ import pytest
 from raftify import Config, Raft, RaftServiceClient, TlsConfig, create_client
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.errors import CertificateRejected, PermissionDenied, RaftifyError
+from raftify.transport import authorization as recheck
 from raftify.transport.connection import trust
-from raftify.transport.incoming import recheck
-from raftify.transport.protocol.rpcs import RPCS
+from raftify.transport.rpcs import RPCS
 from tests.support.local_cluster import make_config
 from tests.support.machines import Tally
 from tests.support.pages import DOCS

@@ -14,8 +14,13 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raftify import AbstractLogEntry, ConfigError, Role
-from raftify.entries.encoding import EntryAdmission, decoder_of, encode_and_copy, json_result_codec
 from raftify.monitoring import ProblemKind
+from raftify.state_machine.encoding.codec import (
+    EntryAdmission,
+    decoder_of,
+    encode_and_copy,
+    json_result_codec,
+)
 
 
 @dataclass

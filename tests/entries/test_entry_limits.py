@@ -10,8 +10,8 @@ import pytest
 from pydantic import create_model
 
 from raftify import AbstractLogEntry, ConfigError, DataclassStateMachine
-from raftify.entries.encoding import EntryAdmission, decoder_of
 from raftify.errors import ProposalTooLarge
+from raftify.state_machine.encoding.codec import EntryAdmission, decoder_of
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 

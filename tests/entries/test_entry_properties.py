@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, create_model
 
 from raftify import AbstractLogEntry, ConfigError
-from raftify.entries.encoding import EntryAdmission
+from raftify.state_machine.encoding.codec import EntryAdmission
 
 pytestmark = pytest.mark.slow
 

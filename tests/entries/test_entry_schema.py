@@ -11,7 +11,7 @@ import pytest
 from msgspec import defstruct
 
 from raftify import AbstractLogEntry, ConfigError
-from raftify.entries.encoding import EntryAdmission
+from raftify.state_machine.encoding.codec import EntryAdmission
 
 
 def release(*fields: Any) -> Any:

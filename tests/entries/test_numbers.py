@@ -15,8 +15,13 @@ import pytest
 from pydantic import BaseModel
 
 from raftify import AbstractLogEntry, ConfigError, DataclassStateMachine
-from raftify.entries.encoding import EntryAdmission, decoder_of, encode_and_copy, json_result_codec
-from raftify.entries.typed import renumbered
+from raftify.state_machine.encoding.codec import (
+    EntryAdmission,
+    decoder_of,
+    encode_and_copy,
+    json_result_codec,
+)
+from raftify.state_machine.entries import renumbered
 from tests.support.inspection import inside
 from tests.support.simulation import has_paused, simulated, start_with
 

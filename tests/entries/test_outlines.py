@@ -12,10 +12,10 @@ import msgspec
 import pytest
 
 from raftify import AbstractLogEntry
-from raftify.entries import encoding, schema
-from raftify.entries.encoding import EntryAdmission, decoder_of, encode_and_copy
-from raftify.entries.schema import SchemaCheck
-from raftify.entries.values import inner_values
+from raftify.state_machine.encoding import codec as encoding
+from raftify.state_machine.encoding import schema
+from raftify.state_machine.encoding.codec import EntryAdmission, decoder_of, encode_and_copy
+from raftify.state_machine.encoding.schema import SchemaCheck, inner_values
 
 BERLIN = datetime(2027, 1, 5, tzinfo=ZoneInfo("Europe/Berlin"))
 

@@ -19,7 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field, create_model
 from typing_extensions import TypeAliasType
 
 from raftify import AbstractLogEntry, AbstractStateMachine, ConfigError, DataclassStateMachine
-from raftify.entries.encoding import EntryAdmission, decoder_of, json_result_codec
+from raftify.state_machine.encoding.codec import EntryAdmission, decoder_of, json_result_codec
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.simulation import simulated
 

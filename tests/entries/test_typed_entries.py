@@ -27,7 +27,7 @@ from raftify import (
     RejectEntry,
 )
 from raftify.errors import ResultLost, UnsupportedCommand
-from raftify.node.shared.call_records import CallRecords
+from raftify.node.shared.condition import CallRecords
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.inspection import inside
 from tests.support.machines import Tally

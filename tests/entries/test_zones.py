@@ -19,11 +19,11 @@ import pytest
 from msgspec import defstruct
 
 from raftify import AbstractLogEntry, ConfigError, DataclassStateMachine
-from raftify.entries import zones
-from raftify.entries.encoding import EntryAdmission, json_result_codec
-from raftify.entries.zones import ZoneError
 from raftify.errors import UnsupportedCommand
-from raftify.machines import values as state_values
+from raftify.state_machine import changes as state_values
+from raftify.state_machine.encoding import fields as zones
+from raftify.state_machine.encoding.codec import EntryAdmission, json_result_codec
+from raftify.state_machine.encoding.fields import ZoneError
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.inspection import inside
 from tests.support.simulation import has_paused, simulated

@@ -7,9 +7,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftify.core.types import Entry
-from raftify.formats.early import EarlyHeaders
-from raftify.formats.sessions import SessionEntry, StoredSessions, data_for_display, has_header
 from raftify.storage import LogReader
+from raftify.wire.old_formats import (
+    EarlyHeaders,
+    SessionEntry,
+    StoredSessions,
+    data_for_display,
+    has_header,
+)
 from tests.compatibility.archives import unpack
 from tests.support.old_sessions import HEADER, PREFIX, after_snapshot, owner_of
 

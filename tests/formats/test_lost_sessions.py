@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from raftify.core import Entry
-from raftify.formats.lost_sessions import LostSessions
+from raftify.wire.old_formats import LostSessions
 from tests.support.old_sessions import CLOCK_ENTRY, SECOND, Member, registration, request, stamped
 
 

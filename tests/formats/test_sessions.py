@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from raftify.formats import sessions
+from raftify.wire import old_formats as sessions
 from tests.support.old_sessions import (
     CLOCK_ENTRY,
     PREFIX,

@@ -7,7 +7,7 @@ from typing import Self
 import pytest
 
 from raftify import AbstractLogEntry, create_client
-from raftify.health.report import LAST_ENTRIES
+from raftify.node.status.report import LAST_ENTRIES
 from tests.support.local_cluster import LocalNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]

@@ -12,7 +12,7 @@ import pytest
 from raftify.errors import MalformedMessage, RaftifyError
 from raftify.node.shared.degradation import ClusterHealth
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
-from raftify.wire.probe import Probe, decode_probe, encode_probe
+from raftify.wire.framing import Probe, decode_probe, encode_probe
 from raftify.wire.report import LinkHealth, MemberHealth
 from tests.support.inspection import inside
 from tests.support.machines import PlainTally, Tally

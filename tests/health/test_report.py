@@ -6,7 +6,7 @@ from typing import cast
 
 from raftify.core.types import Entry
 from raftify.errors import Compacted, Unavailable
-from raftify.health.report import last_entries
+from raftify.node.status.report import last_entries
 from raftify.storage.interface import StableStorage
 
 

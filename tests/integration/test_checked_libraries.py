@@ -11,8 +11,8 @@ import prometheus_client
 import pytest
 
 from raftify import DataclassStateMachine
-from raftify.node.apply.checks import CallChecks
-from raftify.node.apply.volatile import CheckFailed
+from raftify.state_machine.checks import CallChecks
+from raftify.state_machine.volatile import CheckFailed
 
 pytestmark = pytest.mark.slow
 sa = pytest.importorskip("sqlalchemy")

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftify import create_client
-from raftify.client.client import InternalClient
+from raftify.api.client.client import InternalClient
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from tests.support.cli_process import CliProcess, Servers

@@ -7,7 +7,7 @@ from pydantic import EmailStr
 from sqlmodel import Field, Relationship, Session, SQLModel, create_engine
 
 from raftify import AbstractLogEntry, ConfigError
-from raftify.entries.typed import result_codec
+from raftify.state_machine.entries import result_codec
 
 pytestmark = pytest.mark.slow
 

@@ -119,7 +119,7 @@ def test_a_round_reaches_each_part(shape: Callable[[int], Any]) -> None:
 def test_a_round_ends_and_misses_no_key_while_others_come_and_go(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftify.machines.dataclass.sample._COPIED_KEYS", 700)
+    monkeypatch.setattr("raftify.state_machine.dataclass.sample._COPIED_KEYS", 700)
     state = State(dict.fromkeys(range(8_000)))
     seen = set()
     for number in range(1, 10):

@@ -289,7 +289,9 @@ def test_a_change_of_a_model_outside_the_state_is_undone() -> None:
 
 @pytest.mark.slow
 def test_pydantic_is_not_imported() -> None:
-    code = "import sys, raftify.machines.dataclass; sys.exit('pydantic' in sys.modules)"
+    code = (
+        "import sys, raftify.state_machine.dataclass.machine; sys.exit('pydantic' in sys.modules)"
+    )
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

@@ -14,10 +14,10 @@ import pytest
 
 from raftify import Raft, SqliteStateMachine
 from raftify.errors import QueryFailed, StateMachineError
-from raftify.machines.sqlite import file as sqlite_file
-from raftify.machines.sqlite.damage import damage_in_snapshot
+from raftify.state_machine.sqlite import file as sqlite_file
+from raftify.state_machine.sqlite.file import damage_in_snapshot
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.wire.problem import ProblemKind
+from raftify.wire.report import ProblemKind
 from tests.machines.test_sqlite import Sql
 from tests.support.cli_process import CliProcess
 from tests.support.inspection import inside

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftify import ConfigError, RejectEntry
-from raftify.entries.time_source import TimeSource
 from raftify.errors import StorageError
-from raftify.machines.sqlite import connection as sqlite_connection
-from raftify.machines.sqlite.errors import of_unknown_cause
+from raftify.state_machine.sqlite import connection as sqlite_connection
+from raftify.state_machine.sqlite.connection import of_unknown_cause
+from raftify.state_machine.time_source import TimeSource
 from tests.machines.test_sqlite import LAST, Sql, Step, fill, swallow, upgraded
 
 

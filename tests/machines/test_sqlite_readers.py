@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 
 from raftify import ApplyFailed, Raft, SqliteStateMachine
-from raftify.concurrency.threads import READERS
+from raftify.common.threads import READERS
 from raftify.errors import DeadlineExceeded, NodeStopped, Overloaded, QueryFailed
-from raftify.machines.sqlite import wal as sqlite_wal
+from raftify.state_machine.sqlite import transactions as sqlite_wal
 from raftify.testing.simulation import SimulatedCluster
 from tests.machines.test_sqlite import RebuiltShop, Sql, fill, upgraded
 from tests.support.ports import free_address

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import pytest
 
 from raftify import SqliteStateMachine
-from raftify.machines.sqlite import sample as sqlite_sample
+from raftify.state_machine.sqlite import digest as sqlite_sample
 
 COUNT = 300
 ROWS = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {})"

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftify import ConfigError, RejectEntry, SqliteStateMachine
-from raftify.entries.time_source import TimeSource
+from raftify.state_machine.time_source import TimeSource
 from raftify.testing import FakeClock, StateMachineSuite
 from tests.machines.test_sqlite import Sql, Step, swallow
 

@@ -15,7 +15,7 @@ from raftify.monitoring.prometheus import _samples
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from raftify.testing.simulation.instrumentation import InstrumentedNode
 from raftify.transport.interface import Health
-from raftify.wire.problem import Problem
+from raftify.wire.report import Problem
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally

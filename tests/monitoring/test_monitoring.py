@@ -27,9 +27,9 @@ from raftify import (
     blocking,
     create_client,
 )
-from raftify.api.monitor import NodeMonitor
-from raftify.concurrency.subprocesses import subprocess_environment
-from raftify.config.secret import generate_secret
+from raftify.api.watch import NodeMonitor
+from raftify.common.process import subprocess_environment
+from raftify.common.tls import generate_secret
 from raftify.errors import (
     AddressInUse,
     ConfigError,

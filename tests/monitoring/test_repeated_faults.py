@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from raftify.node.shared.call_records import CallRecords
-from raftify.wire.problem import ProblemKind
+from raftify.node.shared.condition import CallRecords
+from raftify.wire.report import ProblemKind
 from tests.support.inspection import inside
 from tests.support.releases.failures import begin, fail
 from tests.support.releases.site import Node, Site, at_site

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.client import create_client
+from raftify.api.client.client import create_client
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftify.client import create_client
+from raftify.api.client.client import create_client
 from raftify.errors import OutcomeUnknown
 from tests.support.processes import NodeProcess, ProcessCluster, check_writes, write_while
 from tests.support.storage.small_disk import small_disk

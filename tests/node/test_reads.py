@@ -13,8 +13,8 @@ import pytest
 
 from raftify import MemStorage, Raft
 from raftify.errors import DeadlineExceeded, NodeStopped, Overloaded, QueryFailed
-from raftify.node.apply.queries import _CoroutineQueries
-from raftify.node.reads import ReadBatcher
+from raftify.node.apply.reads import _CoroutineQueries
+from raftify.node.calls.reads import ReadBatcher
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.inspection import inside
 from tests.support.local_cluster import make_config

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from raftify.cluster.discovery import Discovery
+from raftify.common.peers import DiscoveryAnswer, Peer, fingerprint
+from raftify.core.step import MAX_TERM_STEP
 from raftify.core.types import ConfChangeTransition, Message, MessageType
-from raftify.core.validate import MAX_TERM_STEP
 from raftify.errors import (
     ConfChangeRejected,
     JoinRejected,
@@ -20,7 +20,7 @@ from raftify.errors import (
     RaftifyError,
     StoreIdMismatch,
 )
-from raftify.peers import DiscoveryAnswer, Peer, fingerprint
+from raftify.node.start.discovery import Discovery
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from raftify.testing.simulation.transport import simulated_remote
 from raftify.transport.interface import PeerApi

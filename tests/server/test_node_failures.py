@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftify.api.raft import Raft
+from raftify.common.peers import Membership, Peers
 from raftify.core.types import ConfState, Entry, EntryType, Message, MessageType
 from raftify.errors import (
     DeadlineExceeded,
@@ -19,9 +20,8 @@ from raftify.errors import (
     StateMachineError,
     StorageCorrupted,
 )
-from raftify.node.loop.conf_applier import ConfChangeApplier
-from raftify.node.shared.loop_queue import ReadyLoopQueue
-from raftify.peers import Membership, Peers
+from raftify.node.loop.conf_changes import ConfChangeApplier
+from raftify.node.shared.queue import ReadyLoopQueue
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import Tally

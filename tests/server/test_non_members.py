@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftify.api.raft import Raft
+from raftify.common.peers import MAX_RESERVED_IDS, Address, Membership, Peer
 from raftify.core.types import Message
 from raftify.errors import (
     ConfigError,
@@ -17,10 +18,8 @@ from raftify.errors import (
     PermissionDenied,
     StoreIdMismatch,
 )
-from raftify.node.shared.addresses import PeerAddresses
-from raftify.node.shared.start_stop import NodeSetup
-from raftify.node.shared.state import NodeState
-from raftify.peers import MAX_RESERVED_IDS, Address, Membership, Peer
+from raftify.node.shared.peers import PeerAddresses
+from raftify.node.shared.state import NodeSetup, NodeState
 from raftify.storage.interface import StoreIdentity
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.rpc_errors import final_status, typed_error_in

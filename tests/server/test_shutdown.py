@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
-from raftify.server.raft_node import RaftNode
+from raftify.node.node import RaftNode
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
@@ -204,7 +204,7 @@ from tests.support.local_cluster import make_config
 from tests.support.ports import free_address
 from tests.support.machines import Tally
 from raftify.api.raft import Raft
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.lmdb import LmdbStorage
 
 async def main() -> None:
     # Disable the warnings of `-X dev` about slow callbacks, which depend on the load of the

@@ -23,11 +23,11 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import StorageError
 from raftify.storage import LmdbStorage, LogReader, MemStorage, WriteBatch
 from raftify.storage.records.directory import LocalTailFile
-from raftify.testing.suites.storage_data import describe, take_step
+from raftify.testing.suites.log_cases import describe, take_step
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 from tests.support.arguments import directory_and_seeds
 

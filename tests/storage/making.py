@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from raftify.core.types import HardState
 from raftify.storage.interface import StableStorage, WriteBatch
-from raftify.testing.suites.storage_data import IDENTITY, MEMBERS, make_entries, make_snapshot
+from raftify.testing.suites.log_cases import IDENTITY, MEMBERS, make_entries, make_snapshot
 
 __all__ = ["IDENTITY", "MEMBERS", "fill", "make_entries", "make_snapshot"]
 

@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import NotALogDirectory, StorageCorrupted
 from raftify.storage import LmdbStorage
-from raftify.testing.suites.storage_data import describe, take_step
+from raftify.testing.suites.log_cases import describe, take_step
 from tests.storage.damage import PLACE
 from tests.storage.making import IDENTITY, MEMBERS
 from tests.support.arguments import directory_and_seeds

@@ -43,7 +43,7 @@ from typing import Final, NoReturn
 
 from examples.kvstore.log_store import SqliteStore
 from raftify.storage import KeyValueStorage, LmdbStorage, MemStorage, StableStorage
-from raftify.testing.suites.storage_data import describe, take_step
+from raftify.testing.suites.log_cases import describe, take_step
 from tests.storage import kill_points
 from tests.storage.kill_points import ALLOW, IF_EQUAL, INSTRUCTION, LOAD, NUMBERS, RETURN
 from tests.storage.making import IDENTITY, MEMBERS

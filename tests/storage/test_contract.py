@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.storage import LmdbStorage, LogReader, MemStorage, StableStorage
 from raftify.testing import CrashSafeStorageSuite, DurableStorageSuite, StorageSuite
 

@@ -15,10 +15,9 @@ import pytest
 from raftify.errors import StorageCorrupted, StorageFull, StorageLocked
 from raftify.storage import KeyValueStorage, LogReader
 from raftify.storage.interface import StableStorage
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.lmdb import LmdbStorage
 from raftify.storage.memory import MemStorage
-from raftify.storage.records.directory import has_log_set_aside, set_aside_log
-from raftify.storage.records.origin import OriginFile
+from raftify.storage.records.directory import OriginFile, has_log_set_aside, set_aside_log
 from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation.disk import SimulatedDisk
 from raftify.testing.simulation.disk_files import ProcessIsDead

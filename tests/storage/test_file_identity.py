@@ -15,7 +15,7 @@ import pytest
 from raftify.errors import StorageError
 from raftify.storage import KeyValueStorage
 from raftify.storage.interface import StableStorage
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.lmdb import LmdbStorage
 from raftify.storage.memory import MemStorage
 from tests.storage.making import IDENTITY, MEMBERS
 from tests.support.storage.other_programs import delete, replace_by_copy, truncate

@@ -19,8 +19,8 @@ from raftify.errors import (
 )
 from raftify.storage import backend
 from raftify.storage.backend import DiskFile, LocalDirectory
-from raftify.storage.history.log_archive import ArchiveReader, LogArchive
 from raftify.storage.interface import StoreIdentity
+from raftify.storage.log_archive import ArchiveReader, LogArchive
 from tests.storage.making import IDENTITY, make_entries
 
 
@@ -44,7 +44,7 @@ def test_a_newer_format_is_not_reported_as_damage(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr("raftify.storage.history.log_archive._FORMAT", "raftify archive 2")
+        patch.setattr("raftify.storage.log_archive._FORMAT", "raftify archive 2")
         open_archive(tmp_path).append(make_entries(2, 4))
     with pytest.raises(StorageError, match="'raftify archive 2'"):
         [*ArchiveReader(tmp_path).entries(2, 4)]

@@ -17,15 +17,14 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from raftify.api.raft import Raft
+from raftify.common.peers import Membership
 from raftify.core import RawNode
+from raftify.node.calls.from_clients import ClientHandlers
+from raftify.node.node import RaftNode
 from raftify.node.shared.state import NodeState
-from raftify.peers import Membership
-from raftify.server.client_handlers import ClientHandlers
-from raftify.server.raft_node import RaftNode
 from raftify.storage.interface import StableStorage
 from raftify.transport.interface import Transport
-from raftify.wire.problem import Problem
-from raftify.wire.report import NodeReport
+from raftify.wire.report import NodeReport, Problem
 
 if TYPE_CHECKING:  # programs with real nodes also use this module, and need no simulation
     from raftify.testing.simulation import SimulatedNode

@@ -9,8 +9,8 @@ from functools import partial
 
 import pytest
 
-from raftify.cluster.discovery import ClusterSettings
 from raftify.errors import DeadlineExceeded, RaftifyError
+from raftify.node.start.discovery import ClusterSettings
 from raftify.state_machine import AbstractStateMachine
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside

@@ -27,12 +27,13 @@ import sys
 from dataclasses import replace
 
 from raftify.api.raft import Raft
-from raftify.concurrency.event_loop import new_event_loop
-from raftify.config import Config, TlsConfig
+from raftify.common.config import Config
+from raftify.common.peers import Peers
+from raftify.common.tasks import new_event_loop
+from raftify.common.tls import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
-from raftify.peers import Peers
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.lmdb import LmdbStorage
 from tests.support.inspection import inside
 from tests.support.machines import Tally
 

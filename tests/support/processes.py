@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Self
 
-from raftify.client import create_client
-from raftify.config import Config
+from raftify.api.client.client import create_client
+from raftify.common.config import Config
 from raftify.errors import RaftifyError
 from tests.support.ports import free_address
 from tests.support.programs import end, start_python

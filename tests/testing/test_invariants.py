@@ -11,7 +11,7 @@ from raftify.core.types import HardState, Message, MessageType, Role
 from raftify.errors import StorageError
 from raftify.testing.invariants import ALL, AllInvariants
 from raftify.testing.invariants.base import Invariant
-from raftify.testing.invariants.membership import QuorumOverlap, overlap
+from raftify.testing.invariants.elections import QuorumOverlap, overlap
 from raftify.testing.simulation.observer import InvariantFailure, NodeView
 from tests.support.core.views import FakeNode, at
 from tests.testing.invariant_scenarios import VALID, VIOLATIONS, Scenario

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from raftify.transport.incoming.propose_server import ProposeHandler
+from raftify.transport.incoming.call_streams import ProposeHandler
 from tests.transport.fakes import Machines, Running
 
 

@@ -11,11 +11,11 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
+from raftify.common.peers import Peer
 from raftify.errors import PeerUnreachable
-from raftify.peers import Peer
 from raftify.transport.connection.channel import Dialer
-from raftify.transport.outgoing import reconnect_policy
+from raftify.transport.outgoing import peer_stream as reconnect_policy
 from raftify.transport.outgoing.peer_stream import PeerStream
 from tests.support.ports import free_port
 from tests.transport.fakes import LOGGER, FakeNode, Machines, message, snapshot_message

@@ -15,8 +15,8 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify.config import Config
-from raftify.peers import Peer
+from raftify.common.config import Config
+from raftify.common.peers import Peer
 from raftify.transport.outgoing.peer_stream import PeerStream
 from tests.support.certificates import HOST, Authority
 from tests.support.ports import free_port

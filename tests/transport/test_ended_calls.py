@@ -15,13 +15,12 @@ import pytest
 from grpc._cython import cygrpc  # type: ignore[attr-defined, unused-ignore]  # it has no stub
 
 from raftify import Config
-from raftify.concurrency.tasks import settle
+from raftify.common.tasks import settle
 from raftify.errors import PermissionDenied
-from raftify.grpc_fixes.cancellation import UnaryCalls, end_stream, receive
-from raftify.grpc_fixes.handlers import with_workarounds
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.channel import Dialer, create_server, open_channel
 from raftify.transport.connection.rpc_errors import RpcContext
+from raftify.transport.grpc_fixes import UnaryCalls, end_stream, receive, with_workarounds
 from raftify.transport.incoming.server import RaftServicer
 
 

@@ -8,7 +8,7 @@ import logging
 import grpc
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import MalformedMessage
 from raftify.transport.connection.rpc_errors import (
     StreamEnded,
@@ -16,8 +16,7 @@ from raftify.transport.connection.rpc_errors import (
     typed_error_in,
     write,
 )
-from raftify.transport.interface import Handshake
-from raftify.transport.protocol.handshake import (
+from raftify.transport.handshake import (
     CLUSTER_KEY,
     FROM_KEY,
     MAX_PROTOCOL_KEY,
@@ -26,6 +25,7 @@ from raftify.transport.protocol.handshake import (
     is_accepted,
     peer_metadata,
 )
+from raftify.transport.interface import Handshake
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import pack_batch
 from tests.support.attacks.checksum import with_checksum

@@ -12,11 +12,11 @@ from unittest.mock import Mock
 import pytest
 
 from raftify import Config, MemStorage, Raft, create_client
-from raftify.config.secret import generate_secret
+from raftify.common.peers import Address
+from raftify.common.tls import generate_secret
 from raftify.errors import ConfigError, PermissionDenied
-from raftify.peers import Address
-from raftify.transport.incoming import local_user
-from raftify.transport.incoming.local_user import check_local_user
+from raftify.transport import authorization as local_user
+from raftify.transport.authorization import check_local_user
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 

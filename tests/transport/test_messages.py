@@ -9,22 +9,22 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.concurrency.prompt import Pump
-from raftify.config import Config
+from raftify.common.config import Config
+from raftify.common.peers import Peer
+from raftify.common.tasks import Pump
 from raftify.core.config import RaftConfig
-from raftify.core.entry_size import limit_size
-from raftify.core.types import Entry, Message, MessageType
+from raftify.core.types import Entry, Message, MessageType, limit_size
 from raftify.errors import (
     ConfigError,
     NodeRemoved,
     PeerRejected,
     StoreIdMismatch,
 )
-from raftify.peers import Peer
 from raftify.transport.connection import rpc_errors
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Handshake
-from raftify.transport.outgoing import peer_stream, reconnect_policy
+from raftify.transport.outgoing import peer_stream
+from raftify.transport.outgoing import peer_stream as reconnect_policy
 from raftify.wire.framing import pack_batch
 from tests.support.ports import free_port
 from tests.transport.fakes import (

@@ -12,10 +12,17 @@ import pytest
 
 import raftify
 from raftify import Config, create_client
-from raftify.grpc_fixes import grpc_forks, poller, wakeups
-from raftify.grpc_fixes.private_names import CORE_MODULE, FACTORIES, PRIVATE_NAMES, THREADING
-from raftify.grpc_fixes.writes import direct_write_of
+from raftify.common import forks as grpc_forks
+from raftify.transport import grpc_fixes as poller
+from raftify.transport import grpc_fixes as wakeups
 from raftify.transport.connection.channel import Dialer, channel_options, server_options
+from raftify.transport.grpc_fixes import (
+    CORE_MODULE,
+    FACTORIES,
+    PRIVATE_NAMES,
+    THREADING,
+    direct_write_of,
+)
 from tests.support.local_cluster import LocalCluster
 from tests.transport.fakes import PATIENCE, Machines
 

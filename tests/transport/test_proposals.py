@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import (
     CertificateRejected,
     DeadlineExceeded,
@@ -21,8 +21,9 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
 )
+from raftify.transport import authorization as recheck
 from raftify.transport import connect
-from raftify.transport.incoming import propose_server, recheck
+from raftify.transport.incoming import call_streams as propose_server
 from raftify.transport.interface import RemoteNode
 from raftify.wire import raft_service_pb2 as pb
 from tests.support import runs

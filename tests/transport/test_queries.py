@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import (
     DeadlineExceeded,
     PeerUnreachable,

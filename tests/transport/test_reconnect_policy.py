@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from raftify.errors import PeerRejected, PermissionDenied
-from raftify.transport.outgoing.reconnect_policy import Reaction, ReconnectPolicy
+from raftify.transport.outgoing.peer_stream import Reaction, ReconnectPolicy
 
 NONE = (0, 0)
 SHORT = (0.05, 0.25)

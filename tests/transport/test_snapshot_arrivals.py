@@ -18,8 +18,8 @@ from raftify.transport.connection.rpc_errors import (
     typed_error_in,
     write,
 )
+from raftify.transport.handshake import peer_metadata
 from raftify.transport.interface import Handshake
-from raftify.transport.protocol.handshake import peer_metadata
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import first_chunk
 from raftify.wire.records import SnapshotDescriptor

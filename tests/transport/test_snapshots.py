@@ -15,14 +15,14 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.core.types import Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import (
     SnapshotOutOfDate,
     StorageCorrupted,
     StorageFull,
 )
-from raftify.transport.outgoing import snapshot_sender
+from raftify.transport.outgoing import sending_transport as snapshot_sender
 from raftify.wire.records import SnapshotDescriptor
 from tests.transport.fakes import (
     PATIENCE,

@@ -11,13 +11,13 @@ import grpc
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import MalformedMessage, OutcomeUnknown
 from raftify.transport import connect
 from raftify.transport.connection.channel import RaftStub
+from raftify.transport.handshake import ACCEPTED_KEY
 from raftify.transport.incoming.server import RaftServicer
-from raftify.transport.protocol.handshake import ACCEPTED_KEY
-from raftify.transport.protocol.rpcs import RPCS
+from raftify.transport.rpcs import RPCS
 from raftify.wire import raft_service_pb2 as pb
 from tests.support import runs
 

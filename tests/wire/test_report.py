@@ -16,8 +16,7 @@ from raftify.cli.status import show_status
 from raftify.errors import MalformedMessage
 from raftify.monitoring.diagnosis import derive_status
 from raftify.monitoring.observations import Observations
-from raftify.wire.problem import Problem
-from raftify.wire.report import decode_report
+from raftify.wire.report import Problem, decode_report
 from tests.support.reports import degraded, progress, report
 
 EVENT = {"kind": "disk", "text": "slow", "seconds": 1.5, "number": 2}

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from raftify.concurrency.threads import Executors, ThreadWorker
+from raftify.common.threads import Executors, ThreadWorker
 from raftify.errors import StorageCorrupted
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.condition import StateCondition
 from raftify.testing.simulation import SimulatedCluster
-from raftify.wire.snapshot_header import file_header, split_snapshot
+from raftify.wire.records import file_header, split_snapshot
 from tests.support.machines import Tally
 from tests.support.simulation import simulated, tally
 

@@ -140,7 +140,7 @@ import sys
 from google.protobuf import descriptor_pb2, descriptor_pool
 
 def import_raftify():
-    import raftify, raftify.wire.health
+    import raftify, raftify.wire.codec
 
 def add_foreign_definitions():
     import grpc_health.v1.health_pb2_grpc

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
+from raftify.features.digests import DigestCheck
+from raftify.features.failed_entries import FailedEntries, HandOver
+from raftify.features.releases import Releases
+from raftify.features.time import ClusterClock
 from raftify.node.apply.applier import Applier, ApplierEvents
-from raftify.node.apply.approval_exchange import ApprovalExchange
-from raftify.node.apply.approval_notes import ApprovalNotes
-from raftify.node.apply.digest_check import DigestCheck
-from raftify.node.apply.failed_entries import FailedEntries
-from raftify.node.apply.hand_over import HandOver
-from raftify.node.apply.machine_reads import MachineReads
-from raftify.node.apply.mixed_releases import MixedReleases
-from raftify.node.apply.releases import Releases
+from raftify.node.apply.approvals import ApprovalExchange, ApprovalNotes, MixedReleases
+from raftify.node.apply.reads import MachineReads
 from raftify.node.apply.runner import StateMachineRunner
-from raftify.node.apply.snapshot_calls import SnapshotCalls
-from raftify.node.leader.transfer import LeaderTransfer
-from raftify.node.shared.clock import ClusterClock
+from raftify.node.members.transfer import LeaderTransfer
 from raftify.node.shared.context import NodeContext
+from raftify.node.snapshots.writer import SnapshotCalls
 from raftify.state_machine import AbstractStateMachine
 
 

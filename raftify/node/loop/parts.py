@@ -6,18 +6,15 @@ from collections.abc import Callable
 
 from raftify.core.raw_node import RawNode
 from raftify.core.types import Message
+from raftify.features.quota import StorageQuota
+from raftify.features.time import ClusterClock
 from raftify.node.apply.parts import ApplyParts
-from raftify.node.loop.catch_up import CatchUpPacer
-from raftify.node.loop.commit_broadcaster import CommitBroadcaster
-from raftify.node.loop.conf_applier import ConfChangeApplier
-from raftify.node.loop.leadership import Leadership
-from raftify.node.loop.log_writer import LogWriter, WriteBehindLog
+from raftify.node.loop.conf_changes import ConfChangeApplier
+from raftify.node.loop.log_writer import LogWriter, SlowDisks, WriteBehindLog
+from raftify.node.loop.pacing import CatchUpPacer, CommitBroadcaster
 from raftify.node.loop.proposals import RequestQueue
-from raftify.node.loop.quota import StorageQuota
-from raftify.node.loop.ready_loop import ReadyLoop
+from raftify.node.loop.ready_loop import Leadership, ReadyLoop
 from raftify.node.loop.recent_calls import OnResults, RecentCalls
-from raftify.node.loop.slow_disks import SlowDisks
-from raftify.node.shared.clock import ClusterClock
 from raftify.node.shared.context import NodeContext
 
 

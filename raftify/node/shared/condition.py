@@ -1,3 +1,27 @@
+"""The condition of the state machine: whether it is usable, and how its calls went."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import takewhile
+from threading import get_ident
+from traceback import walk_stack
+from types import FrameType
+from typing import Final, NamedTuple, ParamSpec, Self, TypeVar
+
+from raftify.common.process import walk_coroutine
+from raftify.common.tracebacks import place_of
+from raftify.errors import InvariantViolation, NodeStopped
+from raftify.node.shared.approvals import Approvals
+from raftify.state_machine.time_source import CURRENT_SOURCE, NO_SOURCE
+
+# ==================================================================================================
 """StateCondition: knows whether the state of the state machine can be read, saved and changed.
 
 - During a *pause*, this process cannot apply the next entry, or cannot load the next snapshot. The
@@ -15,17 +39,6 @@
 | REPLAYING | the undo applies the log again | an entry of the replay needs other code |
 """
 
-from __future__ import annotations
-
-import asyncio
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
-from enum import Enum, auto
-from itertools import takewhile
-from typing import Final, NamedTuple
-
-from raftify.errors import InvariantViolation, NodeStopped
-from raftify.node.shared.approvals import Approvals
 
 #: Begins the advice of a pause that `StateCopies` may end.
 UNLESS_COPIED: Final = "Unless it copies the state of the leader within a minute"
@@ -215,3 +228,144 @@ class StateCondition:
         """Release the reads that wait for an undo, because the node stops."""
         self._is_closed = True
         self._undo_ended.set()
+
+
+# ==================================================================================================
+"""CallRecords: which methods of the program have failed or were slow, for the log and the status.
+
+A failed `query` reaches only its caller, and a slow `digest` looks like a slow cluster. An operator
+needs the name of the method. So each call reports its duration and its exception to this object,
+and `HealthMonitor` turns the faults into warnings.
+
+Example: `digest` takes 2 s. At its next check, the monitor takes the fault "`digest` has taken
+2.0 s". It logs the text, and `status` shows it until the method has had no fault for a minute.
+
+Invariants:
+
+- Any thread can record. Only the event loop takes the faults.
+- A text has the class and the place of an exception, but not its message. The message can quote the
+  state or a request, and each client can read the status.
+"""
+
+
+#: A call counts as slow after these seconds.
+SLOW_SECONDS: Final = 1.0
+#: The exceptions that count as the failure of a method. The last two are no `Exception`, so they
+#: would end the task or the event loop without an error. See `raise_if_cancelled`.
+FAILURES: Final = (Exception, asyncio.CancelledError, SystemExit)
+
+
+def raise_if_cancelled(error: BaseException) -> None:
+    """Raise `error` if it is the cancellation of the current task.
+
+    Any other CancelledError is a failure of the method: it has awaited a task that was cancelled.
+    """
+    task = asyncio.current_task()
+    if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+        raise error
+
+
+def refuse_generator(result: object) -> None:
+    """Raise TypeError if a method has returned a generator, because its body has not run."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("it returned a generator, so its body has not run. Remove its `yield`")
+
+
+class CallRecords:
+    """The durations and the faults of the program's methods, by the name of the method."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        #: Returns the time in seconds, on any thread.
+        self.clock = clock
+        #: The duration of the last call.
+        self.seconds: dict[str, float] = {}
+        self._faults: dict[str, str] = {}
+
+    def record_end(self, name: str, start: float) -> None:
+        """Record that a call has ended. `start` is the value of `clock` at its start."""
+        seconds = self.seconds[name] = self.clock() - start
+        if seconds > SLOW_SECONDS:
+            self.record_fault(name, f"has taken {seconds:.1f} s, and other work has waited for it")
+
+    def record_failure(self, name: str, error: BaseException) -> None:
+        # Each query can fail, and the search for the place takes long.
+        if name not in self._faults:
+            place = place_of(error)
+            self.record_fault(name, f"has raised {type(error).__name__}{place and f' at {place}'}")
+
+    def record_fault(self, name: str, text: str) -> None:
+        """Record a fault. `text` follows the name of the method in a sentence."""
+        self._faults[name] = f"`{name}` of the program {text}"
+
+    def take_faults(self) -> Iterator[tuple[str, str]]:
+        """Remove and yield the name and the text of each fault since the last call."""
+        for name in list(self._faults):
+            yield name, self._faults.pop(name)
+
+
+# ==================================================================================================
+"""StateMachineCall: marks the code that runs in a method of the state machine."""
+
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: The call in which the current code runs.
+CURRENT_CALL: Final[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)
+
+
+class StateMachineCall:
+    """Marks the code that runs in a call of a state machine, also in the tasks that it creates.
+
+    Such code must not wait for the node, which waits for the state machine. Threads that a state
+    machine starts itself are not recognized. The call reports its duration to `records`.
+    """
+
+    def __init__(
+        self, state_machine: object, records: CallRecords, name: str = "", start: float = 0.0
+    ) -> None:
+        self.state_machine = state_machine
+        self._records = records
+        self.name = name
+        #: The time of the event loop at the start of the call.
+        self.start = start
+        #: True during the call, also while its coroutine waits. False while the runner yields to
+        #: the event loop between two entries.
+        self.is_active = False
+        #: For the log line about a stuck call: the running query, the task that makes the call, and
+        #: the id of the thread that runs it. The id is 0 for a coroutine.
+        self.query: bytes | None = None
+        self.task: asyncio.Task[object] | None = None
+        self.thread_id = 0
+        #: Gives `now` to a read.
+        self.source = NO_SOURCE
+
+    def __enter__(self) -> Self:
+        self._token = CURRENT_CALL.set(self)
+        self._source_token = CURRENT_SOURCE.set(self.source)
+        self.resume()
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.is_active = False
+        self._records.record_end(self.name, self._active_since)
+        CURRENT_SOURCE.reset(self._source_token)
+        CURRENT_CALL.reset(self._token)
+
+    def resume(self) -> None:
+        """Set `is_active`. The time before does not count, because other code has used it."""
+        self.is_active = True
+        self._active_since = self._records.clock()
+
+    def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call `function` in this call, on the current thread."""
+        self.thread_id = get_ident()
+        with self:
+            return function(*args, **kwargs)
+
+    def stack(self) -> list[FrameType]:
+        """Return the frames of the call's thread or coroutine, the innermost first."""
+        if self.thread_id:
+            frame = sys._current_frames().get(self.thread_id)
+            return [each for each, _ in walk_stack(frame)] if frame else []
+        return [each for each, _ in walk_coroutine(self.task and self.task.get_coro())][::-1]

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+from raftify.features.backups import BackupSource
+from raftify.features.quota import StorageQuota
+from raftify.features.snapshot_turns import SnapshotTurns
+from raftify.features.state_copies import StateCopies
+from raftify.features.stop_snapshot import StopSnapshot
 from raftify.node.apply.parts import ApplyParts
-from raftify.node.leader.calls import LeaderClient
-from raftify.node.leader.transfer import LeaderTransfer
-from raftify.node.loop.quota import StorageQuota
+from raftify.node.members.leader_calls import LeaderClient
+from raftify.node.members.transfer import LeaderTransfer
 from raftify.node.shared.context import NodeContext
-from raftify.node.snapshots.at_stop import StopSnapshot
-from raftify.node.snapshots.backups import BackupSource
 from raftify.node.snapshots.compaction import LogCompaction
-from raftify.node.snapshots.copies import StateCopies
-from raftify.node.snapshots.manager import SnapshotManager
-from raftify.node.snapshots.schedule import SnapshotSchedule
-from raftify.node.snapshots.turns import SnapshotTurns
+from raftify.node.snapshots.manager import SnapshotManager, SnapshotSchedule
 from raftify.node.snapshots.writer import SnapshotWriter
 
 

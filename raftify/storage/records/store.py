@@ -47,16 +47,23 @@ from itertools import accumulate
 from pathlib import Path
 from typing import BinaryIO, ClassVar, Final, Self, TypeVar
 
-from raftify.concurrency.files import reject_links
-from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
-from raftify.config import Config
-from raftify.core.entry_size import data_size
+from raftify.common.arguments import user_path
+from raftify.common.config import Config
+from raftify.common.files import reject_links
+from raftify.common.forks import FORK_HINT, forbid_after_fork
+from raftify.common.peers import Membership
 from raftify.core.runs import count_entries
-from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, EntryType, RaftState, Snapshot
-from raftify.errors import StorageError, StorageFull
-from raftify.errors.arguments import user_path
+from raftify.core.types import (
+    INVALID_ID,
+    NO_LIMIT,
+    Entry,
+    EntryType,
+    RaftState,
+    Snapshot,
+    data_size,
+)
+from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.errors.text import line_logger
-from raftify.peers import Membership
 from raftify.storage.backend import (
     ARCHIVE_NAMES,
     LOG_NAMES,
@@ -67,8 +74,13 @@ from raftify.storage.backend import (
     os_errors,
     restrict,
 )
-from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
-from raftify.storage.live_note import LiveNote, open_live_note
+from raftify.storage.interface import (
+    LiveNote,
+    StableStorage,
+    StoreIdentity,
+    WriteBatch,
+    open_live_note,
+)
 from raftify.storage.log_state import (
     MAX_RECOVERED_TERM,
     LogChange,
@@ -82,15 +94,19 @@ from raftify.storage.log_state import (
     plan_write,
     recovered_peer,
 )
-from raftify.storage.records import entry_blocks
+from raftify.storage.records import entries as entry_blocks
 from raftify.storage.records import format as schema
 from raftify.storage.records import metadata as records
-from raftify.storage.records.directory import LogDirectory
-from raftify.storage.records.entry_cache import EntryCache
-from raftify.storage.records.origin import existing_origins
+from raftify.storage.records.directory import LogDirectory, existing_origins
+from raftify.storage.records.entries import EntryCache
 from raftify.storage.records.tail import Tail
-from raftify.storage.recoverable import check_recoverable
-from raftify.storage.restart_files import RestartFiles
+from raftify.storage.snapshot_files import (
+    FINISHED_SUFFIX,
+    RestartFiles,
+    SnapshotFiles,
+    check_file,
+    name_of,
+)
 from raftify.wire.codec import encode_entries
 from raftify.wire.records import SnapshotSink
 
@@ -765,3 +781,47 @@ class _View:
 
 class _StaleView(Exception):
     """A write has replaced or compacted the entries to read. The reader must use the new view."""
+
+
+# ==================================================================================================
+"""Checks the data of a stopped node before a recovery makes it the only copy.
+
+All machines that join the recovered cluster receive the state of this node, and the operator then
+discards the other directories. So a damaged state must be found while the others exist.
+"""
+
+
+#: Maximum bytes of the entries that are read at once.
+_BATCH_BYTES: Final = 16 << 20
+_ADVICE: Final = "Recover another node or restore a backup. To use this data anyway, add --force"
+
+
+def check_recoverable(storage: StableStorage, files: SnapshotFiles, *, was_copied: bool) -> None:
+    """Read the latest snapshot and the entries after it, and check the files beside them.
+
+    Raises:
+        StorageCorrupted: the snapshot or an entry is damaged.
+        StorageError: the directory has a snapshot that can be newer than the log. The next start
+            would delete that snapshot.
+    """
+    directory = files.directory
+    restart_files = RestartFiles(directory)
+    snapshot = storage.latest_snapshot()
+    descriptor = decode_descriptor(snapshot)
+    finished = {name for name in directory.names() if name.endswith(FINISHED_SUFFIX)}
+    has_other = was_copied and finished - {name_of(descriptor.file_id)}
+    stop_snapshot = restart_files.stop_snapshot()
+    if has_other or (stop_snapshot and stop_snapshot[0] > storage.last_index()):
+        raise StorageError(
+            f"{directory.path} has a snapshot that does not belong to the log. If an old log was "
+            "copied over a newer one, it can be the last copy of the newer data, and the next "
+            "start would delete it. Copy the directory to another place, and then add --force"
+        )
+    try:
+        if descriptor.file_id:
+            check_file(directory, descriptor)
+        index = snapshot.metadata.index
+        while index < storage.last_index():
+            index = storage.entries(index + 1, storage.last_index() + 1, _BATCH_BYTES)[-1].end - 1
+    except StorageCorrupted as error:
+        raise StorageCorrupted(f"{error}. {_ADVICE}") from error

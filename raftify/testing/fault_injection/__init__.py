@@ -23,7 +23,7 @@ The files, in the order of reading:
 
 from __future__ import annotations
 
-from raftify.exports import report_as_public as _report_as_public
+from raftify._exports import report_as_public as _report_as_public
 from raftify.testing.fault_injection.actors import default_actors
 from raftify.testing.fault_injection.context import (
     Actor,

@@ -7,9 +7,8 @@ from collections.abc import Awaitable, Callable, Hashable
 from random import Random
 from typing import Any
 
+from raftify.api.client.client import RaftServiceClient
 from raftify.api.raft import Raft
-from raftify.client.client import RaftServiceClient
-from raftify.entries.payloads import payload
 from raftify.errors import (
     ApplyFailed,
     InvariantViolation,
@@ -20,6 +19,7 @@ from raftify.errors import (
     StorageError,
     StoreIdMismatch,
 )
+from raftify.state_machine.entries import payload
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import (
     Actor,
@@ -28,19 +28,19 @@ from raftify.testing.fault_injection.context import (
     error_name,
     sleep_until_end,
 )
-from raftify.testing.history.history import History, Operation, Outcome
-from raftify.testing.history.linearizability import Verdict, check
-from raftify.testing.history.models import KeyValue
-from raftify.testing.history.recorder import Call
-from raftify.testing.history.session_checks import (
+from raftify.testing.history.history import Call, History, Operation, Outcome
+from raftify.testing.history.linearizability import (
+    Verdict,
     applied_once,
     assert_no_anomalies,
+    check,
     monotonic_reads,
     no_failed_writes_applied,
     no_lost_writes,
     no_phantom,
     read_your_writes,
 )
+from raftify.testing.history.models import KeyValue
 from raftify.testing.simulation.node import SimulatedNode
 
 #: Seconds that a response may arrive after its deadline. A request that is in flight at the

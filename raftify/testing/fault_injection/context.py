@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, TypeVar
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError, RaftifyError
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.workload import Workload
-from raftify.testing.history.recorder import Call, Recorder
+from raftify.testing.history.history import Call, Recorder
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation.cluster import SimulatedCluster
 from raftify.testing.simulation.node import SimulatedNode

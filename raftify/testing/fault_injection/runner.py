@@ -10,8 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
+from raftify.common.peers import Membership
 from raftify.errors import RaftifyError
-from raftify.peers import Membership
 from raftify.state_machine import AbstractStateMachine
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.actors import default_actors
@@ -24,14 +24,12 @@ from raftify.testing.fault_injection.context import (
     draw_run_config,
 )
 from raftify.testing.fault_injection.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS
-from raftify.testing.fault_injection.kv_store import KeyValueWorkload
-from raftify.testing.fault_injection.workload import Workload
-from raftify.testing.history.recorder import Recorder
+from raftify.testing.fault_injection.workload import KeyValueWorkload, Workload
+from raftify.testing.history.history import Recorder
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation.cluster import SimulatedCluster, simulate
 from raftify.testing.simulation.node import SimulatedNode
-from raftify.testing.simulation.observer import Observer
-from raftify.testing.simulation.trace import Trace
+from raftify.testing.simulation.observer import Observer, Trace
 
 #: All faults of this package, in groups. A run uses about 60 % of the faults.
 ALL_FAULTS: tuple[tuple[Fault, ...], ...] = (NETWORK_FAULTS, PROCESS_FAULTS, DISK_FAULTS)

@@ -28,28 +28,25 @@ The files, in the order of reading:
     diagram.py           draws the result
 """
 
-from raftify.exports import report_as_public as _report_as_public
+from raftify._exports import report_as_public as _report_as_public
 from raftify.testing.history.diagram import save_html
-from raftify.testing.history.history import History, Operation, Outcome
+from raftify.testing.history.history import Call, History, Operation, Outcome, Recorder
 from raftify.testing.history.linearizability import (
+    Anomaly,
     CheckResult,
     Inconclusive,
     NotLinearizable,
     Verdict,
-    check,
-)
-from raftify.testing.history.models import Effect, FifoQueue, KeyValue, Model
-from raftify.testing.history.recorder import Call, Recorder
-from raftify.testing.history.session_checks import (
-    Anomaly,
     applied_once,
     assert_no_anomalies,
+    check,
     monotonic_reads,
     no_failed_writes_applied,
     no_lost_writes,
     no_phantom,
     read_your_writes,
 )
+from raftify.testing.history.models import Effect, FifoQueue, KeyValue, Model
 
 __all__ = [
     "Anomaly",

@@ -21,9 +21,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from raftify._exports import report_as_public as _report_as_public
 from raftify.core.types import Entry, Message
 from raftify.errors import StorageError
-from raftify.exports import report_as_public as _report_as_public
 from raftify.testing.invariants.base import Invariant, LogInvariant, LogTracker, StateDiff
 from raftify.testing.invariants.durability import (
     AckedEntriesAreKept,
@@ -39,37 +39,34 @@ from raftify.testing.invariants.durability import (
     SyncBeforeSend,
 )
 from raftify.testing.invariants.elections import (
+    ConfChangeAfterCommitInTerm,
+    ConfigurationFollowsLog,
     ElectionSafety,
     LeaderHasQuorumOfVotes,
     LeaderIsVoter,
     MonotonicTerm,
     NoVoteDuringLease,
+    OneChangeAtATime,
+    QuorumOverlap,
     SingleVotePerTerm,
+    VoteRejectedForCause,
     VoteRequiresUpToDateLog,
 )
 from raftify.testing.invariants.log import (
     CommitsInOwnTerm,
     CommittedNeverChanges,
+    DeterministicResults,
     IndexOrder,
     LeaderAppendOnly,
     LeaderCompleteness,
+    LeaseEndsWithTransfer,
     LogMatching,
-    MonotonicCommit,
-    SnapshotKeepsMatchingLog,
-    TruncateOnlyOnConflict,
-)
-from raftify.testing.invariants.membership import (
-    ConfChangeAfterCommitInTerm,
-    ConfigurationFollowsLog,
-    OneChangeAtATime,
-    QuorumOverlap,
-    VoteRejectedForCause,
-)
-from raftify.testing.invariants.reads import LeaseEndsWithTransfer, ReadIndexHasQuorum
-from raftify.testing.invariants.state_machine import (
-    DeterministicResults,
     MonotonicApplied,
+    MonotonicCommit,
+    ReadIndexHasQuorum,
+    SnapshotKeepsMatchingLog,
     StateMachineSafety,
+    TruncateOnlyOnConflict,
 )
 from raftify.testing.simulation.observer import NodeView, Observer
 

@@ -15,11 +15,11 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NoReturn
 
+from raftify.core.progress import Configuration
 from raftify.core.quorum import JointConfig, MajorityConfig
 from raftify.core.raft_core import RaftCore
 from raftify.core.raft_log import RaftLog
 from raftify.core.runs import singles
-from raftify.core.tracker import Configuration
 from raftify.core.types import (
     ConfChangeTransition,
     ConfChangeType,
@@ -29,7 +29,7 @@ from raftify.core.types import (
     Role,
 )
 from raftify.errors import Compacted, MalformedMessage, RaftifyError, Unavailable
-from raftify.node.loop.conf_applier import added_peers, decode_change
+from raftify.node.loop.conf_changes import added_peers, decode_change
 from raftify.testing.simulation.observer import InvariantFailure, NodeView, Observer
 
 #: The voters of the incoming and of the outgoing configuration. The latter is empty unless joint.

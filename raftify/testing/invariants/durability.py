@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftify.core.status import describe_configuration
-from raftify.core.tracker import Configuration
+from raftify.core.progress import Configuration
+from raftify.core.raw_node import describe_configuration
 from raftify.core.types import Entry, HardState, Message, MessageType, Role
 from raftify.errors import Compacted, Unavailable
 from raftify.testing.invariants.base import (

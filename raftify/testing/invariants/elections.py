@@ -1,12 +1,31 @@
-"""Invariants of elections, terms and votes."""
+"""Invariants of elections and of membership changes."""
 
 from __future__ import annotations
 
+from functools import lru_cache
+
+from raftify.core.confchange_codec import leave_joint
 from raftify.core.election import CAMPAIGN_TRANSFER
-from raftify.core.status import describe_configuration
-from raftify.core.types import INVALID_ID, Message, MessageType, Role
-from raftify.testing.invariants.base import Invariant, is_quorum
+from raftify.core.progress import Configuration
+from raftify.core.raw_node import describe_configuration
+from raftify.core.types import INVALID_ID, Entry, Message, MessageType, Role
+from raftify.errors import MalformedMessage
+from raftify.node.loop.conf_changes import decode_change
+from raftify.testing.invariants.base import (
+    Invariant,
+    LogInvariant,
+    LogTracker,
+    ObservedLogChange,
+    VoterSets,
+    is_conf_change,
+    is_quorum,
+    voter_sets,
+)
 from raftify.testing.simulation.observer import NodeView
+
+# ==================================================================================================
+"""Invariants of elections, terms and votes."""
+
 
 #: Messages on which other nodes rely. The node must not return to an earlier term after them.
 #: Rejections are not included: the term of a rejection may be lost in a crash.
@@ -301,3 +320,235 @@ class MonotonicTerm(Invariant):
         kind = message.msg_type
         if kind in _BINDING_MESSAGES and not message.reject:
             self._sent[node.id] = max(message.term, self._sent.get(node.id, 0))
+
+
+# ==================================================================================================
+"""Invariants of membership changes, and of the votes that new voters need."""
+
+
+class OneChangeAtATime(LogInvariant):
+    """A leader proposes a membership change only after it has applied the previous one.
+
+    Raft thesis 4.1: only the quorums of consecutive configurations are guaranteed to overlap. With
+    two pending changes, a cluster could grow from three to five voters, and a quorum of each
+    configuration could act without the other. A new leader may find several changes of earlier
+    leaders in its log. It must apply all of them before it proposes one.
+    """
+
+    cites = "Raft thesis 4.1"
+
+    def on_log(self, node: NodeView, step: ObservedLogChange) -> None:
+        core, log = node.raft, step.log
+        if core is None or core.role is not Role.LEADER:
+            return
+        for index in range(step.first_changed, log.last + 1):
+            entry = log.entry(index)
+            if not is_conf_change(entry) or log.term(index) != core.term:
+                continue
+            for before in range(max(core.raft_log.applied + 1, log.first), index):
+                if is_conf_change(log.entry(before)):
+                    self.fail(
+                        f"node {node.id}, leader of term {core.term}, proposed a membership change "
+                        f"at index {index} before it had applied the change at index {before}"
+                    )
+
+
+class ConfChangeAfterCommitInTerm(LogInvariant):
+    """A leader proposes a membership change only after it has committed an entry of its term.
+
+    Raft thesis 4.1 with the correction of 2015 (raft-dev, "bug in single-server membership
+    changes"). Before, the leader may not know a committed change, and its quorums may not overlap
+    with those of that configuration. Proposals to leave a joint configuration are excluded: there
+    is only one possible next configuration, and its quorums overlap with those of the joint one.
+    """
+
+    cites = "Raft thesis 4.1, erratum"
+
+    def on_log(self, node: NodeView, step: ObservedLogChange) -> None:
+        log, term = step.log, step.leader_of
+        if not term or log.term(step.committed_before) in (None, term):
+            return
+        for index in range(step.first_changed, log.last + 1):
+            entry = log.entry(index)
+            if entry is not None and log.term(index) == term and _starts_change(entry):
+                self.fail(
+                    f"node {node.id}, leader of term {term}, proposed a membership change at index "
+                    f"{index} before it had committed an entry of its term: its commit index is "
+                    f"{step.committed_before} (term {log.term(step.committed_before)})"
+                )
+
+
+def _starts_change(entry: Entry) -> bool:
+    if not is_conf_change(entry):
+        return False
+    try:
+        return not leave_joint(decode_change(entry))
+    except MalformedMessage:
+        return False
+
+
+class ConfigurationFollowsLog(LogInvariant):
+    """The active configuration of a node follows from its committed log.
+
+    Raft thesis 4.1 and 5.1 (a snapshot contains the configuration of its index); decision
+    "Membership before apply". The configuration must be that of an index between the delivered
+    index and the commit index. After a restart it can be ahead of the delivered index, because it
+    is persisted.
+
+    A node that does not belong to its configuration is not checked: a node whose removal was
+    confirmed by the others records it without the entry, so that it knows it after a restart.
+    """
+
+    cites = "Raft thesis 4.1, 5.1"
+    only_on_state_change = True
+
+    def __init__(self, tracker: LogTracker | None = None) -> None:
+        super().__init__(tracker)
+        self._checked: dict[int, tuple[Configuration, int, int]] = {}
+
+    def on_step(self, node: NodeView) -> None:
+        """Check log and configuration. `AllInvariants` calls `on_configuration` itself."""
+        super().on_step(node)
+        self.on_configuration(node)
+
+    def on_configuration(self, node: NodeView) -> None:
+        """Compare the active configuration with those that follow from the committed entries."""
+        core = node.raft
+        if core is None:
+            return
+        conf, log = core.tracker.conf, core.raft_log
+        checked = self._checked.get(node.id)
+        if (
+            checked is not None
+            and checked[0] is conf
+            and checked[1:] == (log.applied, log.committed)
+        ):
+            return
+        self._checked[node.id] = (conf, log.applied, log.committed)
+        configurations = self.tracker.committed.configurations
+        members = {*conf.voters.ids(), *conf.learners}
+        if log.committed > configurations.last_index or node.id not in members:
+            return
+        first, last = configurations.position(log.applied), configurations.position(log.committed)
+        if conf not in configurations.sequence[first : last + 1]:
+            expected = " or ".join(
+                map(describe_configuration, configurations.sequence[first : last + 1])
+            )
+            self.fail(
+                f"node {node.id} has {describe_configuration(conf)}, but its log results in "
+                f"{expected} between the delivered index {log.applied} and the commit index "
+                f"{log.committed}"
+            )
+
+
+class QuorumOverlap(LogInvariant):
+    """Each quorum of a configuration overlaps with each quorum of the next one.
+
+    Raft thesis 4.1 and 4.3; also for joint configurations. The check computes the configurations
+    from the committed entries.
+    """
+
+    cites = "Raft thesis 4.1, 4.3"
+
+    def __init__(self, tracker: LogTracker | None = None) -> None:
+        super().__init__(tracker)
+        self._checked = 0
+
+    def on_log(self, node: NodeView, step: ObservedLogChange) -> None:
+        sequence = self.tracker.committed.configurations.sequence
+        for position in range(max(self._checked, 1), len(sequence)):
+            before, after = sequence[position - 1], sequence[position]
+            if not overlap(voter_sets(before), voter_sets(after)):
+                self.fail(
+                    f"a quorum of {describe_configuration(before)} does not overlap with a quorum "
+                    f"of the next configuration, {describe_configuration(after)}"
+                )
+        self._checked = len(sequence)
+
+
+@lru_cache(maxsize=4096)
+def overlap(before: VoterSets, after: VoterSets) -> bool:
+    """Return True if all quorums of `before` and `after` overlap. Tries all sets of voters."""
+    voters = sorted({*before[0], *before[1], *after[0], *after[1]})
+    bits = {node_id: 1 << i for i, node_id in enumerate(voters)}
+    first = [sum(bits[i] for i in voter_set) for voter_set in before if voter_set]
+    second = [sum(bits[i] for i in voter_set) for voter_set in after if voter_set]
+    all_voters = (1 << len(voters)) - 1
+    return not any(
+        _is_quorum(subset, first) and _is_quorum(all_voters & ~subset, second)
+        for subset in range(all_voters + 1)
+    )
+
+
+def _is_quorum(subset: int, voter_sets: list[int]) -> bool:
+    return all(
+        (subset & voter_set).bit_count() * 2 > voter_set.bit_count() for voter_set in voter_sets
+    )
+
+
+class VoteRejectedForCause(Invariant):
+    """A node that has not voted yet does not reject a candidate with an up-to-date log.
+
+    Raft paper, sections 5.2 and 5.4.1. Otherwise the cluster might never elect a leader.
+
+    There is one exception, the election priority: if both logs end at the same entry, a node that
+    can be elected itself may reject the candidate. This does not apply to the target of a leader
+    transfer (thesis 3.10). Pre-votes are not checked, and neither are nodes that have known a
+    leader in the term. A rejection is sent only after the term is durable. By then the node may
+    know that it was removed, so the check uses the earlier state.
+
+    A node also rejects each request of a lower term (section 5.1). That response looks the same, so
+    the node is not checked against that candidate in its current term.
+    """
+
+    cites = "Raft paper §5.2, §5.4.1"
+
+    def __init__(self) -> None:
+        #: The receiver, its term and the sender of each request of a lower term.
+        self._old_requests: set[tuple[int, int, int]] = set()
+        self._requests: dict[tuple[int, int], Message] = {}
+        self._leader_known_in: dict[int, int] = {}
+        #: For each node that cannot be elected: the term since which this is the case.
+        self._not_promotable_since: dict[int, int] = {}
+
+    def on_step(self, node: NodeView) -> None:
+        core = node.raft
+        if core is None:
+            return
+        if core.leader_id:
+            self._leader_known_in[node.id] = core.term
+        if core.promotable:
+            self._not_promotable_since.pop(node.id, None)
+        else:
+            self._not_promotable_since.setdefault(node.id, core.term)
+
+    def on_receive(self, node: NodeView, message: Message) -> None:
+        term = node.raft.term if node.raft else 0
+        if message.msg_type is MessageType.REQUEST_VOTE and message.term < term:
+            self._old_requests.add((node.id, term, message.from_))
+
+    def on_send(self, node: NodeView, message: Message) -> None:
+        if message.msg_type is MessageType.REQUEST_VOTE:
+            self._requests[node.id, message.term] = message
+        elif message.msg_type is MessageType.REQUEST_VOTE_RESPONSE and message.reject:
+            request = self._requests.get((message.to, message.term))
+            is_old = (node.id, message.term, message.to) in self._old_requests
+            if request is not None and not is_old:
+                self._check_rejection(node, request)
+
+    def _check_rejection(self, node: NodeView, request: Message) -> None:
+        core = node.raft
+        if core is None or core.term != request.term or core.vote or core.leader_id:
+            return
+        if self._leader_known_in.get(node.id) == core.term:
+            return
+        own = (core.raft_log.last_term(), core.raft_log.last_index())
+        candidate = (request.log_term, request.index)
+        is_transfer_target = request.context == CAMPAIGN_TRANSFER
+        not_promotable = self._not_promotable_since.get(node.id, core.term) < core.term
+        if candidate > own or (candidate == own and (is_transfer_target or not_promotable)):
+            self.fail(
+                f"node {node.id} rejected node {request.from_} in term {core.term} without having "
+                f"voted for another candidate: its own log ends at index {own[1]} (term {own[0]}), "
+                f"that of the candidate at index {candidate[1]} (term {candidate[0]})"
+            )

@@ -1,10 +1,15 @@
-"""Invariants of the log, the commit index and snapshots."""
+"""Invariants of the log, of reads and of the state machines."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 
-from raftify.core.types import Entry, Message, MessageType, Role, Snapshot
+from raftify.core.config import ReadOnlyOption
+from raftify.core.raft_core import RaftCore
+from raftify.core.raw_node import describe_configuration
+from raftify.core.read_only import ReadState
+from raftify.core.types import INVALID_ID, Entry, Message, MessageType, Role, Snapshot
 from raftify.errors import StorageError
 from raftify.testing.invariants.base import (
     Invariant,
@@ -12,8 +17,12 @@ from raftify.testing.invariants.base import (
     LogTracker,
     ObservedLogChange,
     describe_term,
+    is_quorum,
 )
 from raftify.testing.simulation.observer import NodeView
+
+# ==================================================================================================
+"""Invariants of the log, the commit index and snapshots."""
 
 
 class LogMatching(LogInvariant):
@@ -384,3 +393,267 @@ class SnapshotKeepsMatchingLog(Invariant):
                 f"{index}, which matched its log: it now has entries {log.first_index()} to "
                 f"{log.last_index()}"
             )
+
+
+# ==================================================================================================
+"""Invariants of linearizable reads."""
+
+
+@dataclass(slots=True)
+class _LeaderTerm:
+    """The reads and heartbeats of one process in one term.
+
+    Args:
+        name: the number of the node's starts, and the term.
+        pending_reads: for each read the time of the request and the commit index at this time.
+        round_times: for each heartbeat round the time at which it was first sent.
+        confirmed_rounds: for each node the latest round to which it responded, as the time of that
+            round.
+        has_lease: whether the leader had a lease before the current step. A leader transfer can end
+            the lease in the same step, after it was used for reads.
+
+    Times are numbers of events, not seconds.
+    """
+
+    name: tuple[int, int]
+    pending_reads: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    round_times: dict[bytes, int] = field(default_factory=dict)
+    confirmed_rounds: dict[int, int] = field(default_factory=dict)
+    has_lease: bool = False
+
+
+class ReadIndexHasQuorum(Invariant):
+    """A leader answers a read only after a quorum has confirmed that it is still the leader.
+
+    Raft thesis 6.4: otherwise a leader that was replaced without knowing it could return old data.
+    The check counts the nodes that responded to a heartbeat which was sent after the read request.
+    It finds a violation immediately, even if no other leader committed a write in the meantime.
+    With lease-based reads no confirmation is needed. The read index must not be lower than an
+    index that any node had committed in this term or an earlier one at the time of the request.
+    """
+
+    cites = "Raft thesis 6.4"
+
+    def __init__(self) -> None:
+        self._leader_terms: dict[int, _LeaderTerm] = {}
+        self._event_number = 0
+        #: The highest commit index that a node had in each term.
+        self._committed: dict[int, int] = {}
+
+    def on_receive(self, node: NodeView, message: Message) -> None:
+        core, kind = node.raft, message.msg_type
+        if core is None:
+            return
+        leader_term = self._leader_term(node, core)
+        leader_term.has_lease = core.read_only.option is ReadOnlyOption.LEASE_BASED
+        if kind is MessageType.HEARTBEAT_RESPONSE:
+            # A response of an older term does not confirm this leader.
+            if message.context and message.term == core.term:
+                sent = leader_term.round_times.get(message.context, 0)
+                leader_term.confirmed_rounds[message.from_] = max(
+                    leader_term.confirmed_rounds.get(message.from_, 0), sent
+                )
+        elif kind is MessageType.READ_INDEX and message.from_ == INVALID_ID:
+            self._event_number += 1
+            earlier = [index for term, index in self._committed.items() if term <= core.term]
+            request = (self._event_number, max([core.raft_log.committed, *earlier]))
+            leader_term.pending_reads[message.entries[0].data] = request
+
+    def on_send(self, node: NodeView, message: Message) -> None:
+        core = node.raft
+        if core is None or message.msg_type is not MessageType.HEARTBEAT or not message.context:
+            return
+        if message.term == core.term:
+            self._event_number += 1
+            self._leader_term(node, core).round_times.setdefault(
+                message.context, self._event_number
+            )
+
+    def on_step(self, node: NodeView) -> None:
+        core = node.raft
+        if core is None:
+            return
+        if core.raft_log.committed > self._committed.get(core.term, 0):
+            self._committed[core.term] = core.raft_log.committed
+        if not core.read_states:
+            return
+        leader_term = self._leader_term(node, core)
+        for state in core.read_states:
+            request = leader_term.pending_reads.pop(state.request_ctx, None)
+            # A read state without a request was already checked in an earlier step.
+            if request is not None:
+                self._check(node, core, state, leader_term, request)
+
+    def _check(
+        self,
+        node: NodeView,
+        core: RaftCore,
+        state: ReadState,
+        leader_term: _LeaderTerm,
+        request: tuple[int, int],
+    ) -> None:
+        request_time, committed = request
+        if state.index < committed:
+            self.fail(
+                f"node {node.id} answered a read with index {state.index} in term {core.term}, but "
+                f"the commit index was already {committed} when the read was requested"
+            )
+        if leader_term.has_lease:
+            return
+        confirmed = {i for i, sent in leader_term.confirmed_rounds.items() if sent > request_time}
+        if not is_quorum(core.tracker.conf, {node.id, *confirmed}):
+            self.fail(
+                f"node {node.id} answered a read in term {core.term} without a quorum: after the "
+                f"request, only {sorted(confirmed)} confirmed its leadership, of "
+                f"{describe_configuration(core.tracker.conf)}"
+            )
+
+    def _leader_term(self, node: NodeView, core: RaftCore) -> _LeaderTerm:
+        name = (node.start_count, core.term)
+        leader_term = self._leader_terms.get(node.id)
+        if leader_term is None or leader_term.name != name:
+            leader_term = self._leader_terms[node.id] = _LeaderTerm(name)
+        return leader_term
+
+
+class LeaseEndsWithTransfer(Invariant):
+    """A leader does not use its lease for reads after it has started a leader transfer.
+
+    Raft thesis 6.4.1: the target campaigns immediately, although the lease assumes that no election
+    starts within an election timeout. If this holds, at most one leader has a lease, provided that
+    the clocks run at the same rate and no node is frozen or disconnected for longer than an
+    election timeout (see `ReadOnlyOption`).
+    """
+
+    cites = "Raft thesis 6.4.1"
+
+    def __init__(self) -> None:
+        self._transfers: dict[int, tuple[int, int, int]] = {}
+
+    def on_send(self, node: NodeView, message: Message) -> None:
+        if message.msg_type is MessageType.TIMEOUT_NOW:
+            self._transfers[node.id] = (node.start_count, message.term, message.to)
+
+    def on_step(self, node: NodeView) -> None:
+        transfer = self._transfers.get(node.id)
+        core = node.raft
+        if transfer is None or core is None:
+            return
+        if transfer[:2] != (node.start_count, core.term) or core.role is not Role.LEADER:
+            del self._transfers[node.id]
+        elif core.read_only.option is ReadOnlyOption.LEASE_BASED:
+            self.fail(
+                f"node {node.id} still uses its lease for reads in term {transfer[1]}, although it "
+                f"has requested node {transfer[2]} to campaign"
+            )
+
+
+# ==================================================================================================
+"""Invariants of the state machines."""
+
+
+class StateMachineSafety(Invariant):
+    """If a node applied an entry at an index, no other node applies another entry there.
+
+    Raft paper, Figure 3 and section 5.4.3. Each node applies the entries in order and only once.
+    Entries that are not meant for the state machine are skipped, but then on all nodes.
+    """
+
+    cites = "Raft paper §5.4.3"
+
+    def __init__(self) -> None:
+        self._applied: dict[int, Entry] = {}
+        #: For each index the next index that a state machine received after it.
+        self._next: dict[int, int] = {}
+        self._applied_index: dict[int, int] = {}
+
+    def on_start(self, node: NodeView) -> None:
+        self._applied_index[node.id] = 0
+
+    def on_restore(self, node: NodeView, index: int) -> None:
+        self._applied_index[node.id] = index
+
+    def on_apply(self, node: NodeView, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
+        applied_index = self._applied_index.get(node.id, 0)
+        for entry in entries:
+            if entry.index <= applied_index:
+                self.fail(
+                    f"node {node.id} applied entry {entry.index} after entry {applied_index}: "
+                    "twice or out of order"
+                )
+            first_applied = self._applied.setdefault(entry.index, entry)
+            if first_applied is not entry and first_applied != entry:
+                self.fail(
+                    f"node {node.id} applied a different entry {entry.index} than another node: "
+                    f"{entry!r} and {first_applied!r}"
+                )
+            self._check_gap(node, applied_index, entry.index)
+            applied_index = entry.index
+        self._applied_index[node.id] = applied_index
+
+    def _check_gap(self, node: NodeView, applied_index: int, index: int) -> None:
+        """Check that all nodes apply the same next entry after `applied_index`."""
+        following = self._next.setdefault(applied_index, index)
+        if index < following:
+            self.fail(
+                f"node {node.id} applied entry {index} after entry {applied_index}, but another "
+                f"node skipped it and applied entry {following}"
+            )
+        if index > following:
+            self.fail(
+                f"node {node.id} skipped entry {following}: it applied entry {index} after entry "
+                f"{applied_index}"
+            )
+
+
+class DeterministicResults(Invariant):
+    """An entry has the same result on all nodes, because state machines are deterministic.
+
+    Raft paper, section 2: otherwise equal logs would lead to different states. This checks the
+    user's `apply` method and the framework code that calls it. Typical causes of a violation are
+    clocks, random numbers, and the iteration order of sets.
+    """
+
+    cites = "Raft paper §2"
+
+    def __init__(self) -> None:
+        self._results: dict[int, bytes] = {}
+
+    def on_apply(self, node: NodeView, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
+        for entry, result in zip(entries, results, strict=False):
+            first = self._results.setdefault(entry.index, result)
+            if first != result:
+                self.fail(
+                    f"entry {entry.index} returned {first!r} on one node and {result!r} on node "
+                    f"{node.id}: `apply` must depend only on the state and the entry"
+                )
+
+
+class MonotonicApplied(Invariant):
+    """The applied index of a process never decreases (Raft paper, Figure 2).
+
+    This applies to the index up to which the core has delivered entries, and to that of the state
+    machine. A new process starts again from its snapshot.
+    """
+
+    cites = "Raft paper, Figure 2"
+    only_on_state_change = True
+
+    def __init__(self) -> None:
+        self._before: dict[int, tuple[int, int]] = {}
+
+    def on_start(self, node: NodeView) -> None:
+        self._before.pop(node.id, None)
+
+    def on_step(self, node: NodeView) -> None:
+        core = node.raft
+        if core is None:
+            return
+        indexes = (core.raft_log.applied, node.applied)
+        before = self._before.get(node.id, indexes)
+        if indexes[0] < before[0] or indexes[1] < before[1]:
+            self.fail(
+                f"node {node.id} went back from delivered {before[0]}, applied {before[1]} to "
+                f"delivered {indexes[0]}, applied {indexes[1]}"
+            )
+        self._before[node.id] = indexes

@@ -21,15 +21,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raftify.concurrency.event_loop import monotonic
-from raftify.concurrency.subprocesses import (
-    class_reference,
-    load_class,
-    subprocess_environment,
-)
+from raftify.common.process import class_reference, load_class, subprocess_environment
+from raftify.common.tasks import monotonic
 from raftify.storage import StableStorage
-from raftify.testing.suites.log_cases import Cases
-from raftify.testing.suites.storage_data import take_step
+from raftify.testing.suites.log_cases import Cases, take_step
 
 #: A writer is killed at a random time within the next steps, but after this many seconds at most.
 _MAX_STEPS_UNTIL_KILL: Final = 4

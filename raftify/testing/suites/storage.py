@@ -15,16 +15,20 @@ except ImportError as error:
         "raftify.testing.suites.storage needs pytest: pip install 'raftify-py[testing]'"
     ) from error
 
-from raftify.testing.suites.crash_cases import CrashCases, ReopeningCases
 from raftify.testing.suites.log_cases import (
     CompactionCases,
     EntryCases,
     InitializationCases,
     LifetimeCases,
     ReaderCases,
+    StoreCases,
 )
-from raftify.testing.suites.snapshot_cases import LocalSnapshotCases, ReceivedSnapshotCases
-from raftify.testing.suites.store_cases import StoreCases
+from raftify.testing.suites.snapshot_cases import (
+    CrashCases,
+    LocalSnapshotCases,
+    ReceivedSnapshotCases,
+    ReopeningCases,
+)
 
 
 class StorageSuite(

@@ -48,9 +48,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftify.concurrency.files import sync_file
-from raftify.config.secret import HOLDER_NAME, Secret, SecretTls
-from raftify.config.tls import DOMAIN, MACHINE_NAME, ROLE_DOMAINS
+from raftify.common.files import sync_file
+from raftify.common.tls import DOMAIN, HOLDER_NAME, MACHINE_NAME, ROLE_DOMAINS, Secret, SecretTls
 from raftify.errors import ConfigError
 
 _PEM: Final = serialization.Encoding.PEM

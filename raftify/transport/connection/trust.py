@@ -35,11 +35,10 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from raftify.concurrency.event_loop import monotonic
-from raftify.config import TlsConfig
-from raftify.config.secret import HOLDER_NAME, SecretTls
+from raftify.common.peers import Address
+from raftify.common.tasks import monotonic
+from raftify.common.tls import HOLDER_NAME, SecretTls, TlsConfig
 from raftify.errors import CertificateRejected, ConfigError, PermissionDenied
-from raftify.peers import Address
 from raftify.transport.connection.rpc_errors import classify_socket_error
 from raftify.transport.connection.tls import files_of
 from raftify.transport.interface import CallerRole, VerifiedCaller

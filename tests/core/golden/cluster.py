@@ -15,9 +15,8 @@ from typing import Any
 
 from raftify.core.confchange_codec import decode_conf_change, decode_conf_change_v2
 from raftify.core.config import RaftConfig
-from raftify.core.raw_node import RawNode
+from raftify.core.raw_node import RawNode, describe_conf_state
 from raftify.core.ready import LightReady, Ready
-from raftify.core.status import describe_conf_state
 from raftify.core.types import Entry, EntryType, Message, MessageType
 from raftify.errors import ConfChangeRejected, RaftifyError
 from tests.core.describe import describe_entry, describe_message, describe_ready

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from raftify.core.status import describe_conf_state
+from raftify.core.raw_node import describe_conf_state
 from tests.core.describe import describe_entry, describe_message, describe_progress
 from tests.core.golden.cluster import GoldenCluster, GoldenNode
 from tests.core.network import all_entries

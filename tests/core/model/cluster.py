@@ -20,7 +20,7 @@ from itertools import combinations
 from typing import NamedTuple
 
 from raftify.core import ConfState, Message, MessageType, Role, SnapshotStatus
-from raftify.core.status import describe_conf_state
+from raftify.core.raw_node import describe_conf_state
 from tests.core.describe import describe_message
 from tests.core.model.disk import Disk, Row
 from tests.core.model.frozen import Frozen

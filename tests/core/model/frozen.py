@@ -12,7 +12,7 @@ from functools import cached_property
 from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 
-from raftify.core.tracker import Configuration
+from raftify.core.progress import Configuration
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ configuration in their logs.
 There is one known limit, because a change takes effect when it is applied. For example, the voters
 1 and 2 add voter 3, and only leader 1 knows that the change is committed. Node 2 then still needs
 the vote of node 1. So a node returns from a membership change only when a majority of the new
-voters knows of the commit (`raftify/cluster/removal.py`). Each majority then contains such a voter.
+voters knows of the commit (`members/removal.py`). Each majority then contains such a voter.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from itertools import combinations
 from typing import Final
 
 from raftify.core import ConfState, EntryType, MessageType, decode_conf_change_v2
-from raftify.core.status import describe_conf_state
+from raftify.core.raw_node import describe_conf_state
 from raftify.errors import ConfChangeRejected
 from tests.core.model.disk import Disk, Members, Row
 from tests.core.model.driver import Driver

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from raftify.api.client.client import create_client
 from raftify.cli.main import main
-from raftify.client import create_client
 from tests.support.ports import free_address
 from tests.support.processes import NodeProcess, ProcessCluster
 

@@ -9,7 +9,7 @@ import pytest
 
 from raftify import AbstractStateMachine, ApplyFailed, EntryDiscarded, Raft, ResultLost
 from raftify.node.apply.applier import Applier
-from raftify.node.apply.log_entries import state_command
+from raftify.node.apply.entries import state_command
 from tests.support.inspection import inside
 from tests.support.ports import free_address
 from tests.support.releases.failures import failed_index

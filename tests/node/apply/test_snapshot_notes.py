@@ -16,8 +16,8 @@ import pytest
 
 import raftify
 from raftify import AbstractStateMachine, ApplyFailed, ConfigError, QueryFailed, RejectEntry
-from raftify.node.apply.checks import CallChecks
-from raftify.node.apply.failed_entries import FailedEntries
+from raftify.features.failed_entries import FailedEntries
+from raftify.state_machine.checks import CallChecks
 from tests.support.inspection import inside
 from tests.support.simulation import follower, simulated
 

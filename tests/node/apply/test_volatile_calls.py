@@ -28,9 +28,9 @@ import time_machine
 
 import raftify
 from raftify import DataclassStateMachine, RejectEntry
-from raftify.errors.tracebacks import place_of
-from raftify.node.apply.checks import CallChecks
-from raftify.node.apply.volatile import CheckFailed, VolatileCalls
+from raftify.common.tracebacks import place_of
+from raftify.state_machine.checks import CallChecks
+from raftify.state_machine.volatile import CheckFailed, VolatileCalls
 from raftify.testing import FakeClock
 from tests.support import unknown_library
 
@@ -351,8 +351,8 @@ def test_the_entries_after_a_mistake_are_watched():
 @pytest.mark.slow
 def test_ten_busy_years_stay_within_the_limit_for_profile_functions(monkeypatch):
     """The limit and the time are ten thousand times smaller than those of Python 3.13."""
-    monkeypatch.setattr("raftify.node.apply.checks._DOUBLING_INSTALLS", 40)
-    monkeypatch.setattr("raftify.node.apply.checks._SAVED_WATCHES", 1)
+    monkeypatch.setattr("raftify.state_machine.checks._DOUBLING_INSTALLS", 40)
+    monkeypatch.setattr("raftify.state_machine.checks._SAVED_WATCHES", 1)
     monkeypatch.setattr(VolatileCalls, "installs", 0)
     watched = Traffic().send("good", 31_500, per_second=1)
     assert VolatileCalls.installs < 800

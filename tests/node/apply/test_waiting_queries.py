@@ -10,11 +10,10 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify.concurrency.tasks import BackgroundTasks
-from raftify.concurrency.threads import Executors, ThreadWorker
-from raftify.node.apply.call_lock import CallLock
-from raftify.node.apply.machine_reads import MachineReads
-from raftify.node.apply.queries import machine_queries
+from raftify.common.tasks import BackgroundTasks
+from raftify.common.threads import Executors, ThreadWorker
+from raftify.node.apply.calls import CallLock
+from raftify.node.apply.reads import MachineReads, machine_queries
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.condition import StateCondition
 from tests.support.machines import Tally

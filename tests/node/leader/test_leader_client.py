@@ -16,7 +16,7 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
 )
-from raftify.node.leader.calls import LeaderClient
+from raftify.node.members.leader_calls import LeaderClient
 from raftify.testing.simulation import SimulatedCluster
 from raftify.transport.interface import NodeApi
 from tests.support.inspection import inside

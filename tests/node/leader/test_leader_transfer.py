@@ -9,13 +9,13 @@ from typing import Any, cast
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
+from raftify.common.peers import Membership
 from raftify.core.types import ConfState
 from raftify.errors import ConfChangeRejected
-from raftify.node.leader.transfer import LeaderTransfer
+from raftify.node.members.transfer import LeaderTransfer
 from raftify.node.shared.context import NodeContext
 from raftify.node.shared.degradation import ClusterHealth
-from raftify.peers import Membership
 from raftify.wire.records import Release
 from raftify.wire.report import MemberHealth
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from raftify import RaftConfig
-from raftify.node.loop import catch_up
+from raftify.node.loop import pacing as catch_up
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.network import LinkConditions
 from tests.support.inspection import inside

@@ -8,7 +8,7 @@ import pytest
 
 from raftify import AbstractLogEntry, DataclassStateMachine, Raft
 from raftify.errors import Overloaded, RaftifyError, UnsupportedCommand
-from raftify.health.report import last_entries
+from raftify.node.status.report import last_entries
 from tests.support.inspection import inside
 from tests.support.ports import free_port
 

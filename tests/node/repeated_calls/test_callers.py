@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from raftify import Config, LmdbStorage, Raft
-from raftify.cluster.restore import restore_backup
+from raftify.common.peers import Address
 from raftify.core.types import Entry
-from raftify.peers import Address
-from raftify.storage.history.backup_file import read_backup
+from raftify.node.start.open_store import restore_backup
+from raftify.storage.backup_file import read_backup
 from raftify.testing import MemoryNetwork
 from raftify.wire.tags import read_context
 from tests.node.repeated_calls.schedules import (

@@ -9,7 +9,7 @@ from raftify import DeadlineExceeded, Overloaded
 from raftify.errors import ProposalDropped
 from raftify.errors.reasons import ErrorReason
 from raftify.node.loop.proposals import RequestQueue
-from raftify.node.shared.capacity import Capacity
+from raftify.node.shared.state import Capacity
 from raftify.testing.simulation import simulate
 from tests.robustness.simulation.overload.traffic import SlowLedger, Traffic, longest
 from tests.support.simulation import FEW_HEARTBEATS, simulated

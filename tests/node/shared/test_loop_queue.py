@@ -8,9 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.concurrency.tasks import settle
+from raftify.common.tasks import settle
 from raftify.core.types import Message, MessageType
-from raftify.node.shared.loop_queue import ReadyLoopQueue
+from raftify.node.shared.queue import ReadyLoopQueue
 
 
 def heartbeat(from_: int) -> Message:

@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Callable
 from typing import BinaryIO
 
-from raftify.node.snapshots import turns
+from raftify.features import snapshot_turns as turns
 from raftify.state_machine import BinaryWriter, StreamingStateMachine
 from tests.support.machines import Tally
 

@@ -11,7 +11,7 @@ import pytest
 from raftify import Config, Raft
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.errors import StorageFull
-from raftify.storage.history.log_archive import ArchiveReader, LogArchive
+from raftify.storage.log_archive import ArchiveReader, LogArchive
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address

@@ -10,7 +10,7 @@ import pytest
 from raftify import LmdbStorage, MemStorage
 from raftify.core.types import Message, MessageType
 from raftify.errors import SnapshotOutOfDate
-from raftify.node.shared.loop_queue import ReadyLoopQueue
+from raftify.node.shared.queue import ReadyLoopQueue
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.records import SnapshotDescriptor
 from tests.support.inspection import inside

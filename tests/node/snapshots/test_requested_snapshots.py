@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftify.errors import Rejected
-from raftify.node.shared.loop_queue import ReadyLoopExecutor
+from raftify.node.shared.queue import ReadyLoopExecutor
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside
 from tests.support.simulation import simulated, tally

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from raftify import Config, ConfigError
+from raftify.common.peers import Membership
 from raftify.core.types import Snapshot
-from raftify.node.snapshots.limits import SnapshotLimits
-from raftify.peers import Membership
+from raftify.node.snapshots.compaction import SnapshotLimits
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.records import SnapshotDescriptor
 from tests.support.simulation import follower, simulated
@@ -50,7 +50,7 @@ async def test_a_follower_that_lacks_little_of_a_large_state_gets_entries(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     large = SnapshotDescriptor(size_bytes=1024 * MIB)
-    monkeypatch.setattr("raftify.node.snapshots.limits._describe", lambda _: large)
+    monkeypatch.setattr("raftify.node.snapshots.compaction._describe", lambda _: large)
     leader, behind = await cluster.leader(), await follower(cluster)
     await cluster.converge()
     behind.crash()

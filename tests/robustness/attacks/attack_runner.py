@@ -17,9 +17,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from raftify.client import create_client
+from raftify.api.client.client import create_client
+from raftify.common.peers import Peer
 from raftify.errors import RaftifyError
-from raftify.peers import Peer
 from tests.robustness.attacks.memory_limits import (
     ELECTION_TIMEOUT,
     SETTINGS,

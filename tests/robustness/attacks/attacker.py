@@ -14,10 +14,10 @@ from dataclasses import dataclass, field, replace
 import grpc
 from google.protobuf.message import Message as ProtobufMessage
 
-from raftify.config import TlsConfig
+from raftify.common.peers import Peer
+from raftify.common.tls import TlsConfig
 from raftify.core.types import Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import NodeRemoved, RaftifyError
-from raftify.peers import Peer
 from raftify.transport.connection.rpc_errors import (
     RpcContext,
     call_status,
@@ -25,7 +25,7 @@ from raftify.transport.connection.rpc_errors import (
     typed_error_in,
 )
 from raftify.transport.connection.tls import server_credentials
-from raftify.transport.protocol.handshake import (
+from raftify.transport.handshake import (
     Metadata,
     is_accepted,
     read_handshake,

@@ -9,9 +9,10 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
-from raftify.client import RaftServiceClient, create_client
-from raftify.config import Config, TlsConfig
-from raftify.peers import Peer
+from raftify.api.client.client import RaftServiceClient, create_client
+from raftify.common.config import Config
+from raftify.common.peers import Peer
+from raftify.common.tls import TlsConfig
 from raftify.transport.connection.authority import Authority
 from tests.robustness.attacks.attacker import FORGED, OK, Attacker
 from tests.support.attacks.target import NON_MEMBER_ID, Target

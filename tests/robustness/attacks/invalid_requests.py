@@ -8,8 +8,8 @@ from random import Random
 import grpc
 from google.protobuf.message import Message as ProtobufMessage
 
-from raftify.config import Config
-from raftify.transport.protocol.handshake import caller_metadata
+from raftify.common.config import Config
+from raftify.transport.handshake import caller_metadata
 from raftify.wire import eraftpb_pb2 as raftpb
 from raftify.wire import raft_service_pb2 as pb
 from tests.robustness.attacks.malformed_requests import FAR

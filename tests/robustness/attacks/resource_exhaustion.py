@@ -10,9 +10,9 @@ from random import Random
 
 import grpc
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.transport.connection.rpc_errors import StreamEnded, write
-from raftify.transport.protocol.handshake import Metadata
+from raftify.transport.handshake import Metadata
 from raftify.wire import raft_service_pb2 as pb
 from tests.robustness.attacks.malformed_requests import forged_snapshot
 from tests.support.attacks.checksum import with_checksum

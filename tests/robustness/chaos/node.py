@@ -22,7 +22,7 @@ from examples.support.children import Handler, serve_commands
 from raftify import ClusterJoinTicket, Config, Raft, new_event_loop
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.lmdb import LmdbStorage
 from tests.robustness.chaos.exit_codes import NotJoined, exit_code
 from tests.robustness.chaos.node_parts import RoutedTransport, StallingStorage
 from tests.robustness.chaos.state_machine import AnyRegisters, StoredRegisters, create_registers

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from raftify.config import Config
-from raftify.peers import Peer
+from raftify.common.config import Config
+from raftify.common.peers import Peer
 from raftify.storage.interface import WriteBatch
-from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.lmdb import LmdbStorage
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import RemoteNode
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from examples.support.children import ChildFailed, Children
-from raftify.client import create_client
+from raftify.api.client.client import create_client
 from raftify.testing.history import CheckResult, History, KeyValue, Outcome, check
 from raftify.testing.history.diagram import save_html
 from tests.robustness.chaos.cluster import Cluster, NotRecovered

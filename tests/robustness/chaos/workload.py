@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from examples.support.children import ChildFailed
-from raftify.client import RaftServiceClient
+from raftify.api.client.client import RaftServiceClient
 from raftify.errors import NodeStopped, PeerUnreachable, RaftifyError, Rejected
 from raftify.testing.history import Call, History, KeyValue, Outcome, Recorder
 from tests.robustness.chaos.cluster import Cluster, Machine

@@ -5,10 +5,10 @@ from __future__ import annotations
 from random import Random
 
 from raftify.testing.simulation import SimulatedCluster
-from raftify.testing.simulation.custom_transport import with_secret
-from raftify.transport.custom.signatures import WRONG_SECRET, Signer
-from raftify.transport.protocol.handshake import peer_metadata
-from raftify.transport.protocol.rpcs import RPCS
+from raftify.testing.simulation.transport import with_secret
+from raftify.transport.custom.remote import WRONG_SECRET, Signer
+from raftify.transport.handshake import peer_metadata
+from raftify.transport.rpcs import RPCS
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import pack_batch
 from tests.robustness.fuzz.cluster import HashChain, run_scenario

@@ -5,9 +5,8 @@ from __future__ import annotations
 from random import Random
 from unittest.mock import patch
 
-from raftify.formats import sessions
-from raftify.wire.records import Release
-from raftify.wire.snapshot_header import encode_header
+from raftify.wire import old_formats as sessions
+from raftify.wire.records import Release, encode_header
 from tests.robustness.fuzz.inputs import chance, damaged, key, number, steps
 from tests.support import old_sessions
 from tests.support.old_sessions import ANYONE, HEADER, PREFIX, Member, after_snapshot

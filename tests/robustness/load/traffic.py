@@ -11,7 +11,7 @@ from time import perf_counter
 
 from benchmarks.load import percentile
 from examples.support.children import Child, ChildFailed
-from raftify.client import RaftServiceClient
+from raftify.api.client.client import RaftServiceClient
 from raftify.errors import RaftifyError
 from tests.robustness.load.register_checker import RegisterChecker
 from tests.robustness.state_machine import Write

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from raftify.api.leader_tasks import LeaderTask
+from raftify.api.lifetime import LeaderTask
+from raftify.common.peers import Membership
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import NodeRemoved, NotALogDirectory, RaftifyError
-from raftify.peers import Membership
-from raftify.storage.history.log_archive import ArchiveReader
+from raftify.storage.log_archive import ArchiveReader
 from raftify.storage.log_state import BOOTSTRAP_INDEX
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor, RunContext

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftify.client.client import RaftServiceClient
+from raftify.api.client.client import RaftServiceClient
 from raftify.errors import RaftifyError
 from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext, sleep_until_end

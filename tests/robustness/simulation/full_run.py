@@ -20,10 +20,9 @@ from raftify.testing.fault_injection.context import (
     sleep_until_end,
 )
 from raftify.testing.fault_injection.faults import DISK_FAULTS, NETWORK_FAULTS, PROCESS_FAULTS
-from raftify.testing.fault_injection.kv_store import KeyValueWorkload
 from raftify.testing.fault_injection.runner import run
-from raftify.testing.simulation.observer import Observer
-from raftify.testing.simulation.trace import Trace
+from raftify.testing.fault_injection.workload import KeyValueWorkload
+from raftify.testing.simulation.observer import Observer, Trace
 from tests.robustness.simulation.bootstrap import bootstrap_cluster
 from tests.robustness.simulation.checkers import ArchiveChecker, LeaderTaskChecker, RemovalChecker
 from tests.robustness.simulation.clients import (

@@ -6,7 +6,7 @@ from random import Random
 from typing import Any
 
 from raftify.testing.fault_injection.context import RunContext, draw_run_config
-from raftify.testing.fault_injection.kv_store import KeyValueWorkload
+from raftify.testing.fault_injection.workload import KeyValueWorkload
 from raftify.testing.history import Recorder
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation.cluster import SimulatedCluster

@@ -8,18 +8,18 @@ from collections import deque
 from random import Random
 from typing import Any
 
-from raftify.client.client import RaftServiceClient
+from raftify.api.client.client import RaftServiceClient
 from raftify.core import RawNode
 from raftify.core.types import Message, MessageType
 from raftify.errors import ConfChangeRejected, ConfigError, OutcomeUnknown, RaftifyError
-from raftify.node.shared.loop_queue import ReadyLoopExecutor
+from raftify.node.shared.queue import ReadyLoopExecutor
 from raftify.testing.fault_injection.context import (
     NotPossible,
     RunContext,
     draw_node_config,
     sleep_until_end,
 )
-from raftify.testing.history.recorder import Call
+from raftify.testing.history.history import Call
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
 from tests.support.inspection import inside

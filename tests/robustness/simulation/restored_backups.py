@@ -14,9 +14,9 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from raftify import RaftifyError
-from raftify.cluster.restore import restore_backup
-from raftify.peers import Address
-from raftify.storage.history.backup_file import read_backup
+from raftify.common.peers import Address
+from raftify.node.start.open_store import restore_backup
+from raftify.storage.backup_file import read_backup
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor, sleep_until_end
 from raftify.testing.simulation import simulate

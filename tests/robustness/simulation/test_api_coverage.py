@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftify.api.client.client import RaftServiceClient
 from raftify.api.raft import Raft
-from raftify.api.wait import Wait
-from raftify.client.client import RaftServiceClient
+from raftify.api.watch import Wait
 from raftify.testing import fault_injection
 from tests.robustness.simulation import watch_client
 

@@ -9,10 +9,10 @@ from random import Random
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.core.types import Message, MessageType, Role
 from raftify.testing.fault_injection.context import NotPossible, RunContext
-from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.fault_injection.workload import Store
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.invariants.base import LogInvariant, ObservedLogChange
 from raftify.testing.simulation import SimulatedCluster, simulate

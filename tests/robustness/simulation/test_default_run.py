@@ -24,9 +24,9 @@ from raftify.testing.fault_injection import (
     run_seed,
 )
 from raftify.testing.fault_injection.context import sleep_until_end
-from raftify.testing.fault_injection.kv_store import KeyValueWorkload, Store
 from raftify.testing.fault_injection.program import main, run_many
 from raftify.testing.fault_injection.runner import summary
+from raftify.testing.fault_injection.workload import KeyValueWorkload, Store
 from raftify.testing.history.history import History, Operation, Outcome
 from raftify.testing.history.linearizability import Inconclusive, NotLinearizable, Verdict, check
 from raftify.testing.history.models import KeyValue

@@ -18,7 +18,7 @@ from raftify.testing.fault_injection.context import NotPossible, draw_run_config
 from raftify.testing.fault_injection.runner import summary
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import InvariantFailure
-from raftify.transport.incoming.query_server import QueryHandler
+from raftify.transport.incoming.call_streams import QueryHandler
 from raftify.wire.raft_service_pb2 import ProposeItem
 from tests.robustness.simulation.__main__ import main
 from tests.robustness.simulation.bootstrap import BootstrapMethod, draw_bootstrap

@@ -13,7 +13,7 @@ from raftify.core.raft_core import RaftCore
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import PendingConfChange, RaftifyError
 from raftify.testing.errors import CheckFailed
-from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.fault_injection.workload import Store
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import InvariantFailure, SimulatedCluster, simulate
 from tests.robustness.simulation.helpers import context_of

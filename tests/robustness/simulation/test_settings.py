@@ -6,9 +6,9 @@ from random import Random
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.testing.fault_injection.context import draw_node_config, draw_run_config
-from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.fault_injection.workload import Store
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.robustness.simulation.helpers import context_of
 from tests.robustness.simulation.requests import rolling_config_change

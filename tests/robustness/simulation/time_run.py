@@ -25,7 +25,7 @@ from raftify.testing.fault_injection import RunReport
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import simulate
 from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
-from raftify.testing.simulation.trace import Trace
+from raftify.testing.simulation.observer import Trace
 from tests.robustness.simulation import time_shops as shops
 from tests.robustness.simulation.time_shops import (
     JOB_SECONDS,

@@ -13,7 +13,7 @@ from examples.kvstore.log_store import SqliteStore
 from raftify import Config, KeyValueStorage, Raft
 from raftify.errors import QuotaExceeded
 from raftify.storage import StableStorage
-from raftify.storage.key_value.interface import Backend
+from raftify.storage.key_value import Backend
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address

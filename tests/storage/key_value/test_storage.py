@@ -19,7 +19,7 @@ from raftify import Config, KeyValueStorage, LmdbStorage
 from raftify.core import HardState
 from raftify.errors import ConfigError, StorageCorrupted, StorageError, StorageFull
 from raftify.storage import WriteBatch
-from raftify.storage.key_value.interface import Backend
+from raftify.storage.key_value import Backend
 from raftify.storage.records.directory import set_aside_log, take_back_log
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.support.storage.rocksdb import needs_rocksdb, open_rocksdb

@@ -14,7 +14,7 @@ import pytest
 from raftify.core.types import HardState
 from raftify.errors import StorageCorrupted
 from raftify.storage import LmdbStorage, LogReader, WriteBatch
-from raftify.storage.lmdb.pages import check_pages
+from raftify.storage.lmdb import check_pages
 from raftify.wire.records import SnapshotDescriptor
 from tests.storage import damage
 from tests.storage.damage import PAGE, make_log, read_log

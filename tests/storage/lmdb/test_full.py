@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageFull
 from raftify.storage import LmdbStorage, LogReader, WriteBatch

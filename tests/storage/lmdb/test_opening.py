@@ -11,7 +11,8 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
+from raftify.common.peers import MAX_FEATURE_LEVEL
 from raftify.core.types import HardState
 from raftify.errors import (
     NotALogDirectory,
@@ -19,11 +20,10 @@ from raftify.errors import (
     StorageError,
     StorageLocked,
 )
-from raftify.formats import OLDEST_FORMAT
-from raftify.peers import MAX_FEATURE_LEVEL
 from raftify.storage import LmdbStorage, LogReader, WriteBatch
 from raftify.storage.records import directory
 from raftify.storage.records import format as schema
+from raftify.wire.old_formats import OLDEST_FORMAT
 from tests.storage.making import IDENTITY, MEMBERS, make_entries
 from tests.storage.raw import get_raw, pack_state, put_raw
 from tests.support.forked_python import PYTHON
@@ -107,7 +107,7 @@ def test_forked_child_does_not_keep_the_lock(tmp_path: Path) -> None:
 _FORK_AND_READ = """
 import os, signal, sys
 from examples.rocksdb_store import RocksStore
-from raftify.cluster.open_store import open_backend
+from raftify.node.start.open_store import open_backend
 for number, backend in enumerate([None, RocksStore]):
     storage = open_backend(backend, sys.argv[1] + str(number))
     if os.fork() == 0:

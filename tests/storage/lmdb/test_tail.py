@@ -18,13 +18,13 @@ from unittest.mock import ANY, Mock
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.core.types import Entry, HardState
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.storage import LmdbStorage, LogReader, StableStorage, WriteBatch
-from raftify.storage.lmdb.environment import LmdbEnvironment
+from raftify.storage.lmdb import LmdbEnvironment
 from raftify.storage.records.directory import LocalTailFile, set_aside_log, take_back_log
-from raftify.storage.records.entry_cache import EntryCache
+from raftify.storage.records.entries import EntryCache
 from raftify.storage.records.tail import PAGE_BYTES
 from raftify.testing.simulation.disk import SimulatedDisk
 from raftify.testing.simulation.disk_files import ProcessIsDead

@@ -9,14 +9,14 @@ from random import Random
 
 import grpc
 
-from raftify.config import Config, TlsConfig
+from raftify.common.config import Config
+from raftify.common.peers import Membership, Peer
+from raftify.common.tls import TlsConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
-from raftify.peers import Membership, Peer
 from raftify.transport import connect
 from raftify.transport.connection.rpc_errors import StreamEnded, final_status, write
 from raftify.transport.connection.tls import channel_credentials
-from raftify.transport.interface import Handshake
-from raftify.transport.protocol.handshake import (
+from raftify.transport.handshake import (
     Metadata,
     caller_metadata,
     is_accepted,
@@ -24,6 +24,7 @@ from raftify.transport.protocol.handshake import (
     receiver_proof,
     sender_proof,
 )
+from raftify.transport.interface import Handshake
 from raftify.wire.records import encode_peers
 
 #: Timeout for the calls of an attack, in seconds. Some calls would never end.

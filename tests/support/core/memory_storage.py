@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftify.core.entry_size import limit_size
 from raftify.core.types import (
     ConfState,
     Entry,
@@ -12,6 +11,7 @@ from raftify.core.types import (
     RaftState,
     Snapshot,
     SnapshotMetadata,
+    limit_size,
 )
 from raftify.errors import (
     Compacted,

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 # These imports also compile raftify once, before xdist starts its workers.
-from raftify.cluster.discovery import Discovery
+from raftify.node.start.discovery import Discovery
 from tests.support.local_cluster import LocalCluster, LocalNode
 
 # Config.load reads all variables RAFTIFY_* as settings, also in the programs that tests start.
@@ -73,7 +73,7 @@ def _no_profile() -> None:
 def _stop_the_blocking_api() -> Iterator[None]:
     """End its thread. Later tests count threads, fork, and use gRPC on their own event loops."""
     yield
-    loop_thread = sys.modules.get("raftify.blocking.loop_thread")
+    loop_thread = sys.modules.get("raftify.api.blocking")
     for thread in threading.enumerate():
         if loop_thread and thread.name == loop_thread._LOOP_THREAD:
             loop = loop_thread._PROCESS.loop()

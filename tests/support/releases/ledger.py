@@ -25,7 +25,7 @@ from dataclasses import astuple, dataclass
 from typing import Any
 
 from raftify import AbstractLogEntry, AbstractStateMachine, RejectEntry
-from raftify.entries.typed import EntryType
+from raftify.state_machine.entries import EntryType
 
 
 @dataclass

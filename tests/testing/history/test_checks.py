@@ -9,7 +9,7 @@ import pytest
 
 from raftify.testing import CheckFailed
 from raftify.testing.history import KeyValue, Operation
-from raftify.testing.history.session_checks import (
+from raftify.testing.history.linearizability import (
     Anomaly,
     applied_once,
     assert_no_anomalies,

@@ -16,7 +16,7 @@ from raftify.testing.history import (
     check,
 )
 from raftify.testing.history.diagram import draw
-from raftify.testing.history.session_checks import (
+from raftify.testing.history.linearizability import (
     no_failed_writes_applied,
     no_lost_writes,
     no_phantom,

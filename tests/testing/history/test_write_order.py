@@ -12,8 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftify.testing.history import CheckResult, Model, Operation, Outcome, check
-from raftify.testing.history.log_order import WitnessOrder
-from raftify.testing.history.search import Budget
+from raftify.testing.history.search import Budget, WitnessOrder
 from tests.testing.history.histories import (
     KV,
     QUEUE,

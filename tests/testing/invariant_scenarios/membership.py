@@ -7,7 +7,7 @@ from dataclasses import replace
 from raftify.core.election import CAMPAIGN_TRANSFER
 from raftify.core.types import Message, MessageType
 from raftify.testing.invariants.base import Invariant
-from raftify.testing.invariants.membership import (
+from raftify.testing.invariants.elections import (
     ConfChangeAfterCommitInTerm,
     ConfigurationFollowsLog,
     OneChangeAtATime,

@@ -8,7 +8,7 @@ from raftify.core.config import ReadOnlyOption
 from raftify.core.read_only import ReadState
 from raftify.core.types import Entry, Message, MessageType
 from raftify.testing.invariants.base import Invariant
-from raftify.testing.invariants.reads import LeaseEndsWithTransfer, ReadIndexHasQuorum
+from raftify.testing.invariants.log import LeaseEndsWithTransfer, ReadIndexHasQuorum
 from tests.support.core.views import FakeNode
 from tests.testing.invariant_scenarios.base import set_configuration, valid, violates
 

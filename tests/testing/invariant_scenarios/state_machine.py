@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftify.testing.invariants.base import Invariant
-from raftify.testing.invariants.state_machine import (
+from raftify.testing.invariants.log import (
     DeterministicResults,
     MonotonicApplied,
     StateMachineSafety,

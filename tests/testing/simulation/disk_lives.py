@@ -11,12 +11,12 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.storage import MemStorage, StableStorage
 from raftify.testing.simulation.disk import SimulatedDisk
 from raftify.testing.simulation.disk_files import ProcessIsDead
-from raftify.testing.suites.storage_data import IDENTITY, MEMBERS, describe, take_step
+from raftify.testing.suites.log_cases import IDENTITY, MEMBERS, describe, take_step
 from tests.support.arguments import seeds
 
 STEPS = 120

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from contextlib import suppress
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import RaftifyError
 from raftify.testing.simulation import (
     LinkConditions,

@@ -8,9 +8,8 @@ from contextlib import suppress
 
 import pytest
 
-from raftify.config import Config
-from raftify.core.ready import Ready
-from raftify.core.ready_queue import ReadyQueue
+from raftify.common.config import Config
+from raftify.core.ready import Ready, ReadyQueue
 from raftify.core.types import Entry, Message, MessageType, Role
 from raftify.errors import RaftifyError, StateMachineError
 from raftify.testing.invariants import AllInvariants
@@ -23,7 +22,7 @@ from raftify.testing.simulation import (
     sequence_diagram,
     simulate,
 )
-from raftify.testing.simulation.trace import Ended, Restored, Started
+from raftify.testing.simulation.observer import Ended, Restored, Started
 from tests.support.inspection import inside
 from tests.support.machines import PlainTally, Tally
 

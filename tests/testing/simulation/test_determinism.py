@@ -12,7 +12,7 @@ import pytest
 
 from raftify.state_machine import AbstractStateMachine
 from raftify.testing.simulation import SimulatedCluster, Trace, simulate
-from raftify.testing.simulation.trace import Applied, Event, Persisted, Sent
+from raftify.testing.simulation.observer import Applied, Event, Persisted, Sent
 from tests.testing.simulation.simulated_lives import run_seed
 
 pytestmark = pytest.mark.slow

@@ -8,14 +8,14 @@ from random import Random
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageError, StorageFull, StorageLocked
 from raftify.storage import StableStorage, WriteBatch
 from raftify.testing import DurableStorageSuite
 from raftify.testing.simulation.disk import SimulatedDisk
 from raftify.testing.simulation.disk_files import ProcessIsDead
-from raftify.testing.suites.storage_data import (
+from raftify.testing.suites.log_cases import (
     IDENTITY,
     MEMBERS,
     describe,

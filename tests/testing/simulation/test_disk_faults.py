@@ -10,14 +10,14 @@ from random import Random
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageCorrupted, StorageError
 from raftify.storage import StableStorage, WriteBatch
-from raftify.storage.history.log_archive import ArchiveReader, LogArchive
+from raftify.storage.log_archive import ArchiveReader, LogArchive
 from raftify.storage.records import format as schema
 from raftify.testing.simulation.disk import SimulatedDisk
-from raftify.testing.suites.storage_data import (
+from raftify.testing.suites.log_cases import (
     IDENTITY,
     MEMBERS,
     describe,

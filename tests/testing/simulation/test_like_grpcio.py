@@ -11,9 +11,9 @@ import grpc
 import pytest
 from grpc import ChannelConnectivity, StatusCode
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.testing.simulation import SimulatedCluster, simulate
-from raftify.testing.simulation.grpc_channel import SimulatedChannel, SimulatedServer
+from raftify.testing.simulation.grpc import SimulatedChannel, SimulatedServer
 from raftify.testing.simulation.network import Host
 from raftify.transport.connection.channel import _try_to_connect, create_server, open_channel
 from tests.support.machines import Tally

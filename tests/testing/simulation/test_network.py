@@ -8,12 +8,12 @@ from itertools import pairwise
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.core.types import Message, MessageType
 from raftify.errors import NoLeader, OutcomeUnknown
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.node import SimulatedNode
-from raftify.testing.simulation.trace import Delivered, Disturbed, Dropped, Sent
+from raftify.testing.simulation.observer import Delivered, Disturbed, Dropped, Sent
 from tests.support import runs
 from tests.support.inspection import inside
 from tests.support.machines import Tally

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.testing.simulation.instrumentation import Latency, SimulatedWorker

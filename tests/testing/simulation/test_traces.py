@@ -15,7 +15,7 @@ from raftify.testing.simulation import (
     sequence_diagram,
     simulate,
 )
-from raftify.testing.simulation.trace import Failed, InjectedFault
+from raftify.testing.simulation.observer import Failed, InjectedFault
 from tests.support.machines import Tally
 
 pytestmark = pytest.mark.slow

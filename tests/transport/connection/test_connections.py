@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify.client import create_client
-from raftify.config import Config
+from raftify.api.client.client import create_client
+from raftify.common.config import Config
 from raftify.errors import NotLeader, OutcomeUnknown
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode

@@ -15,8 +15,8 @@ import pytest
 
 from raftify import create_client
 from raftify.api.raft import Raft
-from raftify.config import Config
-from raftify.config.secret import generate_secret
+from raftify.common.config import Config
+from raftify.common.tls import generate_secret
 from raftify.errors import AddressInUse, ConfigError, TransportError
 from raftify.storage.memory import MemStorage
 from raftify.transport import grpc_transport

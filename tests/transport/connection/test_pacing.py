@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport import connect
-from raftify.transport.connection.pacing import Pacer, Receipts
-from raftify.transport.incoming.propose_server import ProposeHandler
+from raftify.transport.connection.channel import Pacer, Receipts
+from raftify.transport.incoming.call_streams import ProposeHandler
 from raftify.transport.outgoing.call_streams import ProposalStream
 from raftify.wire import raft_service_pb2 as pb
 from tests.support import runs

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from raftify.config import Config, TlsConfig
+from raftify.common.config import Config
+from raftify.common.tls import TlsConfig
 from raftify.errors import (
     CertificateRejected,
     ConfigError,

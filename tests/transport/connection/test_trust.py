@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.config import TlsConfig
+from raftify.common.tls import TlsConfig
 from raftify.errors import CertificateRejected, PeerUnreachable, PermissionDenied, TransportError
 from raftify.transport.connection.rpc_errors import (
     classify_connection_error,

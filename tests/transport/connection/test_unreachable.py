@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify.config import Config
+from raftify.common.config import Config
 from raftify.errors import PeerUnreachable
 from raftify.transport.connection.channel import Dialer
 from tests.support.ports import free_address

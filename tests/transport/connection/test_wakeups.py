@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from raftify.grpc_fixes.wakeups import _read_all
+from raftify.transport.grpc_fixes import _read_all
 
 
 @pytest.mark.real

@@ -7,10 +7,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 from raftify import Config, MemStorage, Raft, RaftServiceClient, create_client
-from raftify.config.secret import generate_secret
+from raftify.common.tls import generate_secret
 from raftify.testing import MemoryNetwork
-from raftify.transport.custom.call import Network
-from raftify.transport.custom.signatures import SIGNATURE_BYTES
+from raftify.transport.custom.remote import SIGNATURE_BYTES, Network
 from raftify.wire import raft_service_pb2 as pb
 from tests.support.machines import Tally
 

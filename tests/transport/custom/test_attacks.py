@@ -14,8 +14,8 @@ from unittest.mock import patch
 import pytest
 
 from raftify import Config, MemStorage, Raft
-from raftify.concurrency.tasks import settle
-from raftify.config.secret import generate_secret
+from raftify.common.tasks import settle
+from raftify.common.tls import generate_secret
 from raftify.core.types import Message, MessageType
 from raftify.errors import (
     CertificateRejected,
@@ -29,10 +29,16 @@ from raftify.testing import MemoryNetwork
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.network import flip_bit
 from raftify.transport.custom import transport
-from raftify.transport.custom.call import Network, NetworkCall, SignedNetwork
-from raftify.transport.custom.signatures import SIGNATURE_BYTES, WRONG_SECRET, Signer
+from raftify.transport.custom.remote import (
+    SIGNATURE_BYTES,
+    WRONG_SECRET,
+    Network,
+    NetworkCall,
+    SignedNetwork,
+    Signer,
+)
+from raftify.transport.handshake import peer_metadata
 from raftify.transport.interface import Handshake
-from raftify.transport.protocol.handshake import peer_metadata
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import pack_batch
 from tests.support.inspection import inside

@@ -6,8 +6,8 @@ import pytest
 
 from raftify import AbstractStateMachine, Config
 from raftify.testing.simulation import simulate
-from raftify.transport.custom.call import IS_WORKING
-from raftify.transport.custom.server import NetworkServer
+from raftify.transport.custom.remote import IS_WORKING
+from raftify.transport.custom.transport import NetworkServer
 
 pytestmark = pytest.mark.slow
 

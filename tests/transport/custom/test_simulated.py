@@ -9,7 +9,8 @@ import pytest
 
 from raftify.testing.fault_injection.context import draw_run_config
 from raftify.testing.invariants import AllInvariants
-from raftify.testing.simulation import SimulatedCluster, custom_transport, simulate
+from raftify.testing.simulation import SimulatedCluster, simulate
+from raftify.testing.simulation import transport as custom_transport
 from tests.robustness.simulation import network_run
 from tests.support.machines import Tally
 from tests.support.simulation import stop_all

@@ -12,7 +12,7 @@ from typing import NamedTuple, Protocol
 
 from raftify import RaftServiceClient
 from raftify.testing.simulation import LinkConditions
-from raftify.wire.problem import Problem
+from raftify.wire.report import Problem
 
 OPERATOR = "operator"
 HEALTHY, CUT = LinkConditions(delay=0), LinkConditions(loss=1)

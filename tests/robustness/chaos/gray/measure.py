@@ -13,8 +13,7 @@ from statistics import median_low
 
 from raftify import RaftServiceClient
 from raftify.errors import RaftifyError
-from raftify.wire.problem import Problem
-from raftify.wire.report import NodeReport
+from raftify.wire.report import NodeReport, Problem
 from tests.robustness.chaos.gray.faults import Fault, Testbed
 
 #: Seconds before the fault, and of a measurement.

@@ -13,7 +13,7 @@ from pathlib import Path
 from examples.support.children import Child, Children
 from raftify import RaftServiceClient, create_client
 from raftify.testing.simulation import LinkConditions
-from raftify.wire.problem import Problem
+from raftify.wire.report import Problem
 from tests.robustness.chaos.gray.faults import OPERATOR
 from tests.robustness.chaos.gray.packets import PacketNetwork
 from tests.support.cli_process import CliProcess

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from raftify.client.ordered_calls import Call, OrderedCalls
 from raftify.errors import RaftifyError
 from raftify.node.loop.recent_calls import RecentCalls, Selection
+from raftify.transport.ordered_calls import Call, OrderedCalls
 from raftify.transport.run import Outcome, Run
 
 

@@ -27,17 +27,16 @@ from typing import Any
 from unittest.mock import patch
 
 from raftify import Config, RaftifyError
-from raftify.client import ordered_calls
 from raftify.core.config import RaftConfig
-from raftify.node.apply.durations import Durations
+from raftify.node.apply.calls import Durations
 from raftify.node.loop import recent_calls
 from raftify.node.loop.proposals import RequestQueue
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection import RunReport
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
-from raftify.testing.simulation.observer import NodeView, Observer
-from raftify.testing.simulation.trace import Trace
+from raftify.testing.simulation.observer import NodeView, Observer, Trace
+from raftify.transport import ordered_calls
 from tests.robustness.simulation.calls.callers import MAX_PROPOSAL_BYTES, STEADY_CLIENT, Callers
 from tests.robustness.simulation.calls.checks import AppliedLog, check_effects, check_errors
 from tests.robustness.simulation.calls.ledgers import Ledger, SqliteLedger

@@ -5,16 +5,15 @@ from __future__ import annotations
 from copy import copy
 from dataclasses import replace
 
-from raftify.core.entry_size import limit_size
+from raftify.common.peers import Membership
 from raftify.core.ready import Ready
-from raftify.core.types import Entry, HardState, RaftState, Snapshot
+from raftify.core.types import Entry, HardState, RaftState, Snapshot, limit_size
 from raftify.errors import (
     Compacted,
     LogTemporarilyUnavailable,
     SnapshotTemporarilyUnavailable,
     Unavailable,
 )
-from raftify.peers import Membership
 
 
 class StoredLog:

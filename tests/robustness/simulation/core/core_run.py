@@ -33,7 +33,7 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import ConfChangeRejected, MalformedMessage, Rejected
-from raftify.node.loop.conf_applier import decode_change
+from raftify.node.loop.conf_changes import decode_change
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import (
     draw_node_config,
@@ -46,7 +46,7 @@ from raftify.testing.invariants.durability import (
     ReportedCommitIsDurable,
     SnapshotHasDurableMembership,
 )
-from raftify.testing.simulation.trace import Trace
+from raftify.testing.simulation.observer import Trace
 from tests.robustness.simulation.core.core_log import DurableLog, StoredLog
 
 #: Number of random events, and of rounds in which the cluster must recover after them.

@@ -20,9 +20,9 @@ from raftify.testing.fault_injection.context import (
     draw_run_config,
     sleep_until_end,
 )
-from raftify.testing.fault_injection.kv_store import KeyValueWorkload
 from raftify.testing.fault_injection.runner import run
-from raftify.testing.simulation.trace import Trace
+from raftify.testing.fault_injection.workload import KeyValueWorkload
+from raftify.testing.simulation.observer import Trace
 from tests.robustness.simulation import compound_faults as compound
 from tests.robustness.simulation.checkers import RemovalChecker
 from tests.robustness.simulation.clients import ConfirmedReader, NewLeaderClient

@@ -1,0 +1,1 @@
+"""`RaftServiceClient`, for programs that are not members."""

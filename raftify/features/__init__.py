@@ -1,0 +1,1 @@
+"""One file for each feature. No feature imports another one."""

@@ -1,0 +1,1 @@
+"""What a node says about itself: problems, metrics, the report and health checks."""

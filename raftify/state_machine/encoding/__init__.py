@@ -1,0 +1,1 @@
+"""The default encoding of entries as JSON. It loads msgspec."""
