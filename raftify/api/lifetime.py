@@ -16,7 +16,7 @@ from raftify.api.calls import NodeCalls
 from raftify.api.watch import NodeMonitor
 from raftify.common.arguments import check_bool, seconds
 from raftify.common.process import in_several_workers, run_in_background, run_node
-from raftify.common.tasks import Deadline, InterruptedBlock, run_shielded
+from raftify.common.tasks import FAILURES, Deadline, InterruptedBlock, run_shielded
 from raftify.core.types import INVALID_ID
 from raftify.errors import (
     DeadlineExceeded,
@@ -34,7 +34,6 @@ from raftify.errors.effects import without_timeout
 from raftify.errors.text import line_logger
 from raftify.node.node import RaftNode
 from raftify.node.shared.condition import (
-    FAILURES,
     SLOW_SECONDS,
     raise_if_cancelled,
     refuse_generator,

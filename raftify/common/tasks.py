@@ -13,9 +13,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, 
 from contextvars import Context, copy_context
 from functools import partial
 from types import BuiltinFunctionType
-from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Final, Generic, ParamSpec, Self, TypeVar, cast
 
-from raftify.errors import ConfigError
+from raftify.errors import ConfigError, InvariantViolation
 
 # ==================================================================================================
 """Deadlines, background tasks, shielding and cancellation.
@@ -476,3 +476,17 @@ def _run(calls: list[Any]) -> None:
     finally:
         if calls:  # a callback has raised, and the event loop reports that
             asyncio.get_running_loop().call_soon(_run, calls)
+
+
+def run_to_end(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a coroutine that never waits, without an event loop."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return cast("T", end.value)
+    raise InvariantViolation("the coroutine has waited")
+
+
+#: The exceptions that count as the failure of a method. The last two are no `Exception`, so they
+#: would end the task or the event loop without an error.
+FAILURES: Final = (Exception, asyncio.CancelledError, SystemExit)

@@ -35,10 +35,10 @@ from types import FrameType, NoneType
 from typing import Any, Final
 from uuid import UUID
 
+from raftify.common.tasks import FAILURES, run_to_end
 from raftify.common.tracebacks import program_block
-from raftify.node.apply.calls import run_to_end
-from raftify.node.shared.condition import FAILURES
-from raftify.state_machine import AbstractStateMachine, leaves_of, own_attributes, parts_of
+from raftify.state_machine import AbstractStateMachine
+from raftify.state_machine.values import leaves_of, own_attributes, parts_of
 from raftify.state_machine.volatile import VolatileCalls
 
 #: A small state has at most these bytes in memory, and in a snapshot.

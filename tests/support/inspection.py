@@ -12,8 +12,8 @@ Add a property for a value that many tests read. For other values, use `state` o
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import fields
+from collections.abc import Iterable
+from types import MethodType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from raftify.api.raft import Raft
@@ -99,7 +99,7 @@ class Inside:
     @property
     def problems(self) -> list[Problem]:
         """The problems at the last periodic check. `report` first renews some of them."""
-        return list(self._node.parts.health.monitor.problems)
+        return list(self._node.kernel.status.monitor.problems)
 
     def report(self) -> NodeReport:
         """Return the report that `status` shows. The storage must be open."""
@@ -132,14 +132,20 @@ class Inside:
 
     def part(self, kind: type[T]) -> T:
         """Return the part of the class `kind`. Raise LookupError unless there is exactly one."""
-        found = {id(part): part for part in self._all_parts() if isinstance(part, kind)}
+        found = [part for part in self._all_parts() if isinstance(part, kind)]
         if len(found) != 1:
             raise LookupError(f"the node has {len(found)} parts of the class {kind.__name__}")
-        return found.popitem()[1]
+        return found[0]
 
-    def _all_parts(self) -> Iterator[object]:
-        node, parts = self._node, self._node.parts
-        yield from (node, node.call_records)
-        yield from (getattr(node.context, field.name) for field in fields(node.context))
-        for group in (parts, parts.apply, parts.cluster, parts.health, parts.loop, parts.snapshots):
-            yield from vars(group).values()
+    def _all_parts(self) -> Iterable[object]:
+        """Return each object that the kernel or a feature refers to, also through a method."""
+        found, waiting = {}, [self._node.kernel, *vars(self._node).values()]
+        while waiting:
+            part = waiting.pop()
+            part = part.__self__ if isinstance(part, MethodType) else part
+            if id(part) not in found:
+                found[id(part)] = part
+                if type(part).__module__.startswith(("raftify.node.", "raftify.features.")):
+                    slots = (getattr(part, name, None) for name in getattr(part, "__slots__", ()))
+                    waiting += [*slots, *getattr(part, "__dict__", {}).values()]
+        return found.values()

@@ -27,20 +27,19 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, ParamSpec, TypeVar
 
+from raftify.common.tasks import FAILURES
 from raftify.common.threads import SerialExecutor
 from raftify.common.tracebacks import place_of
 from raftify.errors import (
     ConfigError,
-    InvariantViolation,
     NodeStopped,
     StateMachineError,
     StorageCorrupted,
     StorageError,
 )
 from raftify.node.shared.condition import (
-    FAILURES,
     CallRecords,
     StateMachineCall,
     raise_if_cancelled,
@@ -133,15 +132,6 @@ class MachineCalls:
             index=index,
             operation=operation,
         )
-
-
-def run_to_end(coroutine: Work[T]) -> T:
-    """Return the result of a coroutine that never waits, without an event loop."""
-    try:
-        coroutine.send(None)
-    except StopIteration as end:
-        return cast("T", end.value)
-    raise InvariantViolation("the coroutine has waited")
 
 
 def call_for_future(call: Callable[[], T]) -> T:

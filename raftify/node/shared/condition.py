@@ -250,9 +250,6 @@ Invariants:
 
 #: A call counts as slow after these seconds.
 SLOW_SECONDS: Final = 1.0
-#: The exceptions that count as the failure of a method. The last two are no `Exception`, so they
-#: would end the task or the event loop without an error. See `raise_if_cancelled`.
-FAILURES: Final = (Exception, asyncio.CancelledError, SystemExit)
 
 
 def raise_if_cancelled(error: BaseException) -> None:
