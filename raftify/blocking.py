@@ -31,7 +31,7 @@ from raftify.api.blocking import (
     node_methods,
 )
 from raftify.api.client import client
-from raftify.common.threads import ThreadWorker
+from raftify.concurrency.threads import ThreadWorker
 from raftify.monitoring import serve as server
 
 __all__ = [

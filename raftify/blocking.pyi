@@ -10,14 +10,14 @@ from raftify.api.calls import T
 from raftify.api.client.membership import Members, MembershipChanges
 from raftify.api.lifetime import LeaderCallback
 from raftify.api.watch import NodeMonitor
-from raftify.common.config import Config
-from raftify.common.peers import ClusterJoinTicket, ClusterView, Membership, Peer, Peers
-from raftify.common.tls import Secrets
 from raftify.core.types import ConfChangeTransition, ConfChangeV2
 from raftify.errors import RaftifyError
 from raftify.node.node import RaftNode
 from raftify.node.shared.state import RuntimeConfig
 from raftify.node.status.report import EntryDecoder
+from raftify.settings.config import Config
+from raftify.settings.peers import ClusterJoinTicket, ClusterView, Membership, Peer, Peers
+from raftify.settings.tls import Secrets
 from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.state_machine.entries import Result
 from raftify.storage.interface import StableStorage

@@ -33,7 +33,7 @@ from benchmarks.peers.comparison import absolute
 from benchmarks.systems import catalog
 from benchmarks.systems.catalog import ETCD, HASHICORP, PYTHON, System, Unavailable, variant
 from examples.support.children import TOP, ChildFailed
-from raftify.common.tls import generate_secret
+from raftify.settings.tls import generate_secret
 
 _EVENTS = ["kill", "lose", "freeze", "restart", "new"]
 _OTHER_EVENTS = ["stop", "none", "busy"]

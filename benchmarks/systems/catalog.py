@@ -12,7 +12,7 @@ from typing import Any
 
 from benchmarks.driver import Program
 from benchmarks.load import IN_FLIGHT
-from raftify.common.tls import generate_secret
+from raftify.settings.tls import generate_secret
 
 _SOURCES = Path(__file__).parent
 PYTHON = (sys.executable, "-m")

@@ -36,13 +36,13 @@ from types import GenericAlias
 from typing import Any, ClassVar, Final, NoReturn
 
 from raftify.api.client.client import RaftServiceClient
-from raftify.common.arguments import check_plain_function
-from raftify.common.forks import check_process
-from raftify.common.greenlets import GreenletWakeups, NativeThread, uses_gevent
-from raftify.common.process import begin_handling, end_handling
-from raftify.common.tasks import ClosableIterator, RealTimeLoop, T, new_event_loop
-from raftify.common.threads import MACHINE_THREAD, ThreadWorker
+from raftify.concurrency.forks import check_process
+from raftify.concurrency.greenlets import GreenletWakeups, NativeThread, uses_gevent
+from raftify.concurrency.process import begin_handling, end_handling
+from raftify.concurrency.tasks import ClosableIterator, RealTimeLoop, T, new_event_loop
+from raftify.concurrency.threads import MACHINE_THREAD, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped, RaftifyError
+from raftify.errors.arguments import check_plain_function
 from raftify.state_machine import AbstractStateMachine
 
 #: The blocking form of each asyncio class.

@@ -14,9 +14,8 @@ from typing import Final, Self
 
 from raftify.api.calls import NodeCalls
 from raftify.api.watch import NodeMonitor
-from raftify.common.arguments import check_bool, seconds
-from raftify.common.process import in_several_workers, run_in_background, run_node
-from raftify.common.tasks import FAILURES, Deadline, InterruptedBlock, run_shielded
+from raftify.concurrency.process import in_several_workers, run_in_background, run_node
+from raftify.concurrency.tasks import FAILURES, Deadline, InterruptedBlock, run_shielded
 from raftify.core.types import INVALID_ID
 from raftify.errors import (
     DeadlineExceeded,
@@ -30,6 +29,7 @@ from raftify.errors import (
     RaftifyError,
     StorageLocked,
 )
+from raftify.errors.arguments import check_bool, seconds
 from raftify.errors.effects import without_timeout
 from raftify.errors.text import line_logger
 from raftify.node.node import RaftNode

@@ -9,10 +9,10 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, Self, TypeVar, cast
 
 from raftify.api.client.membership import check_ids
-from raftify.common.arguments import as_list, check_int, short_repr, text
-from raftify.common.config import Config
 from raftify.errors import NodeStopped
+from raftify.errors.arguments import as_list, check_int, short_repr, text
 from raftify.node.node import RaftNode
+from raftify.settings.config import Config
 from raftify.transport.interface import Health
 from raftify.wire.report import Metrics, NodeReport, RunningState
 

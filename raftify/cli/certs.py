@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command, add_group, add_secret_file, secret_option
 from raftify.cli.output import print_result
-from raftify.common.config import secrets_of_environment
-from raftify.common.tls import ROLE_DOMAINS, Secret, generate_secret
 from raftify.errors import ConfigError
+from raftify.settings.config import secrets_of_environment
+from raftify.settings.tls import ROLE_DOMAINS, Secret, generate_secret
 
 if TYPE_CHECKING:
     from raftify.transport.connection.authority import Authority

@@ -9,7 +9,7 @@ import argparse
 
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command
-from raftify.common.arguments import require_extra
+from raftify.errors.arguments import require_extra
 
 
 def add_completion(commands: Commands, program: argparse.ArgumentParser) -> None:

@@ -58,7 +58,6 @@ from raftify.cli.options import (
     open_poller,
 )
 from raftify.cli.output import ProgressReport, print_result, print_warning
-from raftify.common.peers import Membership, fingerprint
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -70,6 +69,7 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.errors.reasons import ErrorReason
+from raftify.settings.peers import Membership, fingerprint
 from raftify.storage import LogReader
 from raftify.storage.backend import LOG_NAMES, os_errors, sync_directory
 from raftify.storage.backup_file import (

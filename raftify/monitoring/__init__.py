@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftify._exports import import_lazily as _import_lazily
 from raftify._exports import report_as_public as _report_as_public
-from raftify.common.peers import ClusterView
+from raftify.settings.peers import ClusterView
 from raftify.transport.interface import Health
 from raftify.wire.report import (
     LatencyHistogram,

@@ -38,13 +38,13 @@ from aiohttp.typedefs import Handler
 from msgspec import json
 
 from raftify.api.watch import NodeMonitor
-from raftify.common.arguments import require_extra
-from raftify.common.config import Config
-from raftify.common.peers import Address
 from raftify.errors import ConfigError
+from raftify.errors.arguments import require_extra
 from raftify.monitoring import ANSWER_TIMEOUT
 from raftify.monitoring.observations import ClusterStatus, is_past_fault
 from raftify.monitoring.poller import ClusterPoller
+from raftify.settings.config import Config
+from raftify.settings.peers import Address
 from raftify.transport.custom.remote import Network
 from raftify.transport.http_listener import serve_app
 from raftify.transport.interface import Health

@@ -17,7 +17,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from raftify.common.peers import Membership, Peer, label_of
 from raftify.core.progress import ProgressState
 from raftify.errors import (
     CertificateRejected,
@@ -39,6 +38,7 @@ from raftify.monitoring.observations import (
     find_links,
     is_past_fault,
 )
+from raftify.settings.peers import Membership, Peer, label_of
 from raftify.wire.report import NodeReport, Problem, ProblemKind, RunningState, has_problem
 
 #: Seconds that typically suffice from the failure of a leader to the next election.

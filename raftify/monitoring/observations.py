@@ -32,10 +32,10 @@ from itertools import combinations
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from raftify.common.peers import Membership, Peer, label_of
 from raftify.core.types import Role
 from raftify.errors import PeerRejected, PeerUnreachable, PermissionDenied, RaftifyError
 from raftify.errors.text import short_line
+from raftify.settings.peers import Membership, Peer, label_of
 from raftify.wire.report import NodeReport, Problem, ProblemKind
 
 #: A member has caught up if it has applied all entries that were committed this many seconds ago.

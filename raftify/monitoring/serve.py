@@ -9,8 +9,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from raftify.api.watch import NodeMonitor
-from raftify.common.arguments import as_list, check_bool, require_extra, text
-from raftify.common.peers import Address
+from raftify.errors.arguments import as_list, check_bool, require_extra, text
+from raftify.settings.peers import Address
 
 # ==================================================================================================
 """`serve_http`: the HTTP port of a node, for health checks, metrics and the console.

@@ -19,7 +19,6 @@ from typing import (
     get_type_hints,
 )
 
-from raftify.common.arguments import short_repr
 from raftify.errors import (
     ConfigError,
     LocalApplyPending,
@@ -29,6 +28,7 @@ from raftify.errors import (
     RejectEntry,
     ResultLost,
 )
+from raftify.errors.arguments import short_repr
 from raftify.wire.raft_service_pb2 import ProposeArgs
 
 # ==================================================================================================

@@ -35,8 +35,8 @@ from types import FrameType, NoneType
 from typing import Any, Final
 from uuid import UUID
 
-from raftify.common.tasks import FAILURES, run_to_end
-from raftify.common.tracebacks import program_block
+from raftify.concurrency.tasks import FAILURES, run_to_end
+from raftify.errors.tracebacks import program_block
 from raftify.state_machine import AbstractStateMachine
 from raftify.state_machine.values import leaves_of, own_attributes, parts_of
 from raftify.state_machine.volatile import VolatileCalls

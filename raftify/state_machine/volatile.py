@@ -43,8 +43,8 @@ from pathlib import Path
 from types import BuiltinFunctionType, CodeType, FrameType, FunctionType
 from typing import Any, Final
 
-from raftify.common.tracebacks import program_block
 from raftify.errors import ConfigError
+from raftify.errors.tracebacks import program_block
 
 
 def _key(function: BuiltinFunctionType) -> tuple[int, str]:

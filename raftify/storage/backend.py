@@ -31,7 +31,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, TypeVar, runtime_checkable
 
-from raftify.common.files import (
+from raftify.concurrency.files import (
     limit_advice,
     private_opener,
     remove_file,

@@ -34,9 +34,9 @@ from pathlib import Path
 from struct import Struct
 from typing import BinaryIO, Final, NamedTuple
 
-from raftify.common.peers import MAX_FEATURE_LEVEL
 from raftify.core.types import Entry
 from raftify.errors import ConfigError, MalformedMessage, StorageCorrupted, StorageError
+from raftify.settings.peers import MAX_FEATURE_LEVEL
 from raftify.storage.backend import from_os_error
 from raftify.wire import codec
 from raftify.wire import raft_service_pb2 as pb

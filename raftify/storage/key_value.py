@@ -17,10 +17,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol, Self, TypeAlias
 
-from raftify.common.arguments import signature_of
-from raftify.common.config import Config
-from raftify.common.files import private_opener
+from raftify.concurrency.files import private_opener
 from raftify.errors import ConfigError, StorageCorrupted, StorageError, StorageFull
+from raftify.errors.arguments import signature_of
+from raftify.settings.config import Config
 from raftify.storage.backend import (
     DIRECTORY_MODE,
     FULL_ERRORS,

@@ -28,8 +28,13 @@ from typing import BinaryIO, Final, Self
 import lmdb
 from lmdb.verify import VerifyError, verify
 
-from raftify.common.config import Config
-from raftify.common.files import FILE_MODE, LOCK_SUFFIX, LmdbLocks, limit_advice, private_opener
+from raftify.concurrency.files import (
+    FILE_MODE,
+    LOCK_SUFFIX,
+    LmdbLocks,
+    limit_advice,
+    private_opener,
+)
 from raftify.errors import (
     NotALogDirectory,
     StorageCorrupted,
@@ -37,6 +42,7 @@ from raftify.errors import (
     StorageFull,
     StorageLocked,
 )
+from raftify.settings.config import Config
 from raftify.storage.backend import (
     FULL_ERRORS,
     MIN_FREE_BYTES,

@@ -39,11 +39,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raftify.common.arguments import check_bool, check_int, user_path
-from raftify.common.config import Config
-from raftify.common.files import reject_links
-from raftify.common.peers import fingerprint
-from raftify.common.threads import SerialExecutor
+from raftify.concurrency.files import reject_links
+from raftify.concurrency.threads import SerialExecutor
 from raftify.core.runs import cut, singles
 from raftify.core.types import Entry
 from raftify.errors import (
@@ -55,6 +52,9 @@ from raftify.errors import (
     StorageIdentityMismatch,
     Unavailable,
 )
+from raftify.errors.arguments import check_bool, check_int, user_path
+from raftify.settings.config import Config
+from raftify.settings.peers import fingerprint
 from raftify.storage.backend import ARCHIVE_NAMES, Directory, LocalDirectory, os_errors
 from raftify.storage.interface import StableStorage, StoreIdentity
 from raftify.wire.codec import decode_entry, encode_entry

@@ -30,9 +30,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import BinaryIO, Self
 
-from raftify.common.arguments import user_path
-from raftify.common.files import reject_links
-from raftify.common.peers import Membership
+from raftify.concurrency.files import reject_links
 from raftify.core.runs import singles
 from raftify.core.types import Entry, HardState, Snapshot
 from raftify.errors import (
@@ -42,6 +40,8 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
 )
+from raftify.errors.arguments import user_path
+from raftify.settings.peers import Membership
 from raftify.storage.backend import (
     LOG_NAMES,
     ConcurrentWrite,

@@ -34,7 +34,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from raftify.common.peers import Membership, Peer
 from raftify.core.runs import are_consecutive
 from raftify.core.types import (
     INVALID_ID,
@@ -56,6 +55,7 @@ from raftify.errors import (
     StorageIdentityMismatch,
     Unavailable,
 )
+from raftify.settings.peers import Membership, Peer
 from raftify.storage.interface import StoreIdentity, WriteBatch
 from raftify.wire.records import SnapshotDescriptor
 

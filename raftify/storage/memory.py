@@ -16,9 +16,9 @@ import zlib
 from dataclasses import dataclass
 from typing import BinaryIO
 
-from raftify.common.peers import Membership
 from raftify.core.types import INVALID_ID, Entry, RaftState, Snapshot, limit_size
 from raftify.errors import SnapshotOutOfDate, StorageCorrupted, StorageError
+from raftify.settings.peers import Membership
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
 from raftify.storage.log_state import (
     LogState,

@@ -16,9 +16,9 @@ from typing import Any, Final, TypeVar, cast
 
 import grpc
 
-from raftify.common.forks import POLLER_FUNCTION
-from raftify.common.greenlets import NativeThread, uses_gevent
-from raftify.common.tasks import PromptFuture, settle
+from raftify.concurrency.forks import POLLER_FUNCTION
+from raftify.concurrency.greenlets import NativeThread, uses_gevent
+from raftify.concurrency.tasks import PromptFuture, settle
 
 # ==================================================================================================
 """The private names of grpcio that the workarounds use.

@@ -41,12 +41,6 @@ from urllib.parse import quote, unquote
 
 import grpc
 
-from raftify.common.peers import (
-    FEATURE_LEVEL_RELEASES,
-    MAX_FEATURE_LEVEL,
-    MIN_FEATURE_LEVEL,
-    reachable_address,
-)
 from raftify.core.types import INVALID_ID, LOCAL_MESSAGE_TYPES, Message, MessageType
 from raftify.errors import (
     ConfigError,
@@ -54,6 +48,12 @@ from raftify.errors import (
     NodeRemoved,
     PeerRejected,
     StepLocalMessage,
+)
+from raftify.settings.peers import (
+    FEATURE_LEVEL_RELEASES,
+    MAX_FEATURE_LEVEL,
+    MIN_FEATURE_LEVEL,
+    reachable_address,
 )
 from raftify.transport.interface import Handshake, check_cluster_uid
 

@@ -15,9 +15,9 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from raftify.common.peers import Address
-from raftify.common.tasks import settle
+from raftify.concurrency.tasks import settle
 from raftify.errors import TransportError
+from raftify.settings.peers import Address
 from raftify.transport.grpc_transport import resolve_own_address
 
 #: Seconds in which running requests can finish at the end, and of the delay after a failed accept.

@@ -49,7 +49,7 @@ from math import inf
 from typing import Any, Final
 from weakref import WeakSet
 
-from raftify.common.tasks import set_results
+from raftify.concurrency.tasks import set_results
 from raftify.errors import (
     DeadlineExceeded,
     LeaderTransferring,

@@ -11,9 +11,9 @@ from pathlib import Path
 from struct import Struct
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from raftify.common.peers import Membership
 from raftify.core.types import Entry
 from raftify.errors import ConfigError, StorageError
+from raftify.settings.peers import Membership
 
 # ==================================================================================================
 """Replays the session entries in a log of format 1 (thesis section 6.3).

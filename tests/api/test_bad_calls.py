@@ -18,11 +18,11 @@ from raftify import Config, LmdbStorage, MemStorage, Peers, Raft, RaftServiceCli
 from raftify.api.admin import NodeAdmin
 from raftify.api.client.client import ClientAdmin
 from raftify.api.watch import Wait
-from raftify.common.peers import Address
-from raftify.common.tls import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
 from raftify.monitoring import export_metrics, serve_http
+from raftify.settings.peers import Address
+from raftify.settings.tls import TlsConfig
 from raftify.storage import ArchiveReader, KeyValueStorage, LogReader
 from tests.api import bad_calls
 from tests.api.bad_calls import (

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from raftify.api.raft import Raft
-from raftify.common.peers import InitialRole, Peer, Peers
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import (
     AddressInUse,
@@ -23,6 +22,7 @@ from raftify.errors import (
     StorageIdentityMismatch,
     StoreIdMismatch,
 )
+from raftify.settings.peers import InitialRole, Peer, Peers
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally, Tally

@@ -18,9 +18,9 @@ from raftify import Config, MemStorage, Peer, Peers, Raft, create_client
 from raftify.cli.describe import _print_table, show_metrics, show_node
 from raftify.cli.format import Decoders
 from raftify.cli.output import make_console, print_json, print_warning
-from raftify.common.peers import Address
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry
 from raftify.errors import ConfigError, JoinRejected, MalformedMessage, NotLeader, PeerUnreachable
+from raftify.settings.peers import Address
 from raftify.testing.simulation import SimulatedCluster
 from raftify.transport.connection.channel import Dialer
 from raftify.transport.connection.rpc_errors import classify_connection_error

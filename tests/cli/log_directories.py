@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from examples.kvstore.log_store import SqliteStore
-from raftify.common.config import Config
-from raftify.common.peers import Membership, Peer, Peers
 from raftify.core.confchange_codec import encode_conf_change_v2
 from raftify.core.types import (
     ConfChangeSingle,
@@ -20,6 +18,8 @@ from raftify.core.types import (
     EntryType,
     HardState,
 )
+from raftify.settings.config import Config
+from raftify.settings.peers import Membership, Peer, Peers
 from raftify.storage import KeyValueStorage, LmdbStorage
 from raftify.storage.backup_file import BackupHeader, encode_backup_entries
 from raftify.storage.interface import StoreIdentity, WriteBatch

@@ -25,7 +25,6 @@ from raftify.cli.backup import _delete_old
 from raftify.cli.main import main
 from raftify.cli.output import ProgressReport
 from raftify.cli.repair import LogSummary, _Answers
-from raftify.common.peers import MAX_FEATURE_LEVEL
 from raftify.errors import (
     Compacted,
     ConfigError,
@@ -35,6 +34,7 @@ from raftify.errors import (
     Unavailable,
 )
 from raftify.node.start.open_store import open_backend
+from raftify.settings.peers import MAX_FEATURE_LEVEL
 from raftify.storage.backup_file import read_backup
 from raftify.storage.key_value import Backend
 from raftify.transport.interface import BackupWriter

@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from examples.support.children import TOP
-from raftify.common.files import sync_file
+from raftify.concurrency.files import sync_file
 from raftify.storage.records.directory import OriginFile
 from tests.support.ports import free_address
 from tests.support.programs import output_of, program, read_until

@@ -15,9 +15,9 @@ import pytest
 
 from raftify.cli.main import main
 from raftify.cli.repair import LoggedMember, LogSummary
-from raftify.common.peers import fingerprint
-from raftify.common.process import format_stacks
+from raftify.concurrency.process import format_stacks
 from raftify.errors import PeerUnreachable
+from raftify.settings.peers import fingerprint
 from raftify.testing.simulation.loop import SimulatedLoop
 from raftify.wire.report import NodeReport
 from tests.cli.log_directories import ADDRESSES, create_survivor, open_storage, sample

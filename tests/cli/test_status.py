@@ -19,7 +19,7 @@ import pytest
 import raftify
 from examples.support.children import TOP
 from raftify import MemStorage, Raft
-from raftify.common.tls import generate_secret
+from raftify.settings.tls import generate_secret
 from raftify.state_machine import BinaryWriter
 from tests.support.cli_process import CliProcess, Servers
 from tests.support.forked_python import PYTHON

@@ -7,7 +7,6 @@ import json
 import pytest
 
 from raftify.cli.format import bytes_content, preview, view_entry
-from raftify.common.peers import Peer
 from raftify.core.confchange_codec import encode_conf_change, encode_conf_change_v2
 from raftify.core.types import (
     ConfChange,
@@ -18,6 +17,7 @@ from raftify.core.types import (
     Entry,
     EntryType,
 )
+from raftify.settings.peers import Peer
 from raftify.wire.records import (
     RejectFailed,
     Release,

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.common import files
+from raftify.concurrency import files
 from raftify.storage.backend import DiskFile
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs leases")

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftify.common.tasks import ClosableIterator
+from raftify.concurrency.tasks import ClosableIterator
 from raftify.errors import ConfigError
 
 

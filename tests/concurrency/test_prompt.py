@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raftify.common.tasks import PromptFuture, Pump, settle
+from raftify.concurrency.tasks import PromptFuture, Pump, settle
 
 
 async def test_the_first_waiter_of_a_prompt_future_continues_inside_finish() -> None:

@@ -5,7 +5,7 @@ import contextvars
 
 import pytest
 
-from raftify.common.tasks import PromptFuture, set_results
+from raftify.concurrency.tasks import PromptFuture, set_results
 
 pytestmark = pytest.mark.real
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from raftify.common.process import subprocess_environment
+from raftify.concurrency.process import subprocess_environment
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until, without_fork_notices
 
@@ -497,7 +497,7 @@ async def test_a_signal_during_the_end_of_the_block(tmp_path: Path, block: Any) 
             def snapshot(self):
                 if self.counts:
                     os.kill(os.getpid(), SIGTERM)
-                    while not raftify.common.process._PROCESS.is_ending:
+                    while not raftify.concurrency.process._PROCESS.is_ending:
                         time.sleep(0.01)
                 return super().snapshot()
     """

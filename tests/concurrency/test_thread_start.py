@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify.common.threads import ThreadWorker
+from raftify.concurrency.threads import ThreadWorker
 
 
 async def test_calls_wait_until_the_thread_can_start(caplog: pytest.LogCaptureFixture) -> None:

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftify.common import threads
-from raftify.common.threads import ThreadWorker
+from raftify.concurrency import threads
+from raftify.concurrency.threads import ThreadWorker
 
 pytestmark = pytest.mark.skipif(
     not hasattr(time, "pthread_getcpuclockid"), reason="needs the CPU clocks of threads"

@@ -10,8 +10,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from raftify.common.tasks import settle
-from raftify.common.tls import generate_secret
+from raftify.concurrency.tasks import settle
+from raftify.settings.tls import generate_secret
 from raftify.transport.custom.transport import TOO_LARGE
 from tests.docs.pages.blocks import blocks_of
 from tests.support.pages import DOCS

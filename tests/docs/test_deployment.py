@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from tests.docs.page_programs import save_first_snippet

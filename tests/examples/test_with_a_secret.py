@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.tls import generate_secret
+from raftify.settings.tls import generate_secret
 from tests.examples.kvstore_node import KvNode
 from tests.examples.memstore_node import MemstoreNode
 from tests.examples.web_node import WebNode

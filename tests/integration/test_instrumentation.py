@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.tls import generate_secret
+from raftify.settings.tls import generate_secret
 from tests.integration import instrumented_program
 from tests.support.ports import free_address
 

@@ -10,8 +10,8 @@ import pytest
 from aiohttp import ClientSession, WSMsgType, WSServerHandshakeError
 
 from raftify import Config
-from raftify.common.peers import Address
 from raftify.monitoring.console import serve_console
+from raftify.settings.peers import Address
 from tests.support.ports import free_address
 from tests.support.reports import event, report
 

@@ -23,8 +23,8 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from raftify.common.config import Config
 from raftify.errors import StorageError
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage, LogReader, MemStorage, WriteBatch
 from raftify.storage.records.directory import LocalTailFile
 from raftify.testing.suites.log_cases import describe, take_step

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from raftify.common.config import Config
 from raftify.errors import NotALogDirectory, StorageCorrupted
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage
 from raftify.testing.suites.log_cases import describe, take_step
 from tests.storage.damage import PLACE

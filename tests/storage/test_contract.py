@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage, LogReader, MemStorage, StableStorage
 from raftify.testing import CrashSafeStorageSuite, DurableStorageSuite, StorageSuite
 

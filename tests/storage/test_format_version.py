@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.peers import MAX_FEATURE_LEVEL
 from raftify.errors import StorageError
+from raftify.settings.peers import MAX_FEATURE_LEVEL
 from raftify.storage import LmdbStorage, WriteBatch
 from raftify.storage.records import format as schema
 from tests.storage.making import IDENTITY, MEMBERS

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.common.peers import Membership
 from raftify.core.types import HardState
 from raftify.errors import InvariantViolation, StorageError, StorageIdentityMismatch
+from raftify.settings.peers import Membership
 from raftify.storage import MemStorage, StoreIdentity, WriteBatch
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 

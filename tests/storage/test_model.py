@@ -11,10 +11,10 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from examples.kvstore.log_store import SqliteStore
-from raftify.common.config import Config
 from raftify.core.runs import count_entries, singles
 from raftify.core.types import Entry, HardState, SnapshotMetadata, limit_size
 from raftify.errors import Compacted, Unavailable
+from raftify.settings.config import Config
 from raftify.storage import (
     KeyValueStorage,
     LmdbStorage,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage, WriteBatch
 from tests.cli.log_directories import OpenStorage, create_in_sqlite
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot

@@ -11,7 +11,7 @@ import trustme
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from raftify.common.tls import TlsConfig
+from raftify.settings.tls import TlsConfig
 
 DAY = timedelta(days=1)
 HOST = "127.0.0.1"

@@ -17,11 +17,11 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from raftify.api.raft import Raft
-from raftify.common.peers import Membership
 from raftify.core import RawNode
 from raftify.node.calls.from_clients import ClientHandlers
 from raftify.node.node import RaftNode
 from raftify.node.shared.state import NodeState
+from raftify.settings.peers import Membership
 from raftify.storage.interface import StableStorage
 from raftify.transport.interface import Transport
 from raftify.wire.report import NodeReport, Problem

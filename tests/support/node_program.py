@@ -27,12 +27,12 @@ import sys
 from dataclasses import replace
 
 from raftify.api.raft import Raft
-from raftify.common.config import Config
-from raftify.common.peers import Peers
-from raftify.common.tasks import new_event_loop
-from raftify.common.tls import TlsConfig
+from raftify.concurrency.tasks import new_event_loop
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
+from raftify.settings.config import Config
+from raftify.settings.peers import Peers
+from raftify.settings.tls import TlsConfig
 from raftify.storage.lmdb import LmdbStorage
 from tests.support.inspection import inside
 from tests.support.machines import Tally

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from raftify.api.client.client import create_client
-from raftify.common.config import Config
 from raftify.errors import RaftifyError
+from raftify.settings.config import Config
 from tests.support.ports import free_address
 from tests.support.programs import end, start_python
 

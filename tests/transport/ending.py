@@ -14,7 +14,7 @@ import tempfile
 import threading
 from pathlib import Path
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from tests.support import runs

@@ -11,9 +11,9 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import Peer
 from raftify.errors import PeerUnreachable
+from raftify.settings.config import Config
+from raftify.settings.peers import Peer
 from raftify.transport.connection.channel import Dialer
 from raftify.transport.outgoing import peer_stream as reconnect_policy
 from raftify.transport.outgoing.peer_stream import PeerStream

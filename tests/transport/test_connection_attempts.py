@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from raftify.common.peers import Peer
+from raftify.settings.peers import Peer
 from tests.support.ports import free_port
 from tests.transport.fakes import PATIENCE, Running
 

@@ -15,8 +15,8 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import Peer
+from raftify.settings.config import Config
+from raftify.settings.peers import Peer
 from raftify.transport.outgoing.peer_stream import PeerStream
 from tests.support.certificates import HOST, Authority
 from tests.support.ports import free_port

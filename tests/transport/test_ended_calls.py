@@ -15,7 +15,7 @@ import pytest
 from grpc._cython import cygrpc  # type: ignore[attr-defined, unused-ignore]  # it has no stub
 
 from raftify import Config
-from raftify.common.tasks import settle
+from raftify.concurrency.tasks import settle
 from raftify.errors import PermissionDenied
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.channel import Dialer, create_server, open_channel

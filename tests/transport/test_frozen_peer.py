@@ -12,9 +12,9 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import Peer
 from raftify.core.types import Message
+from raftify.settings.config import Config
+from raftify.settings.peers import Peer
 from raftify.transport.grpc_transport import GrpcTransport
 from tests.support.ports import free_port
 from tests.transport.fakes import LOGGER, PATIENCE, FakeNode, Machines, message

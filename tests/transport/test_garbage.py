@@ -8,8 +8,8 @@ import logging
 import grpc
 import pytest
 
-from raftify.common.config import Config
 from raftify.errors import MalformedMessage
+from raftify.settings.config import Config
 from raftify.transport.connection.rpc_errors import (
     StreamEnded,
     final_status,

@@ -12,9 +12,9 @@ from unittest.mock import Mock
 import pytest
 
 from raftify import Config, MemStorage, Raft, create_client
-from raftify.common.peers import Address
-from raftify.common.tls import generate_secret
 from raftify.errors import ConfigError, PermissionDenied
+from raftify.settings.peers import Address
+from raftify.settings.tls import generate_secret
 from raftify.transport import authorization as local_user
 from raftify.transport.authorization import check_local_user
 from tests.support.machines import Tally

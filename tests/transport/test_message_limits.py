@@ -8,10 +8,10 @@ from typing import cast
 
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import MAX_METADATA_BYTES, Membership, Peer, Peers
 from raftify.core.types import Entry, Message
 from raftify.errors import OutcomeUnknown, ProposalTooLarge, TransportError
+from raftify.settings.config import Config
+from raftify.settings.peers import MAX_METADATA_BYTES, Membership, Peer, Peers
 from raftify.transport import connect
 from raftify.transport.incoming import server
 from raftify.transport.interface import Handshake

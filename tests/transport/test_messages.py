@@ -9,9 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import Peer
-from raftify.common.tasks import Pump
+from raftify.concurrency.tasks import Pump
 from raftify.core.config import RaftConfig
 from raftify.core.types import Entry, Message, MessageType, limit_size
 from raftify.errors import (
@@ -20,6 +18,8 @@ from raftify.errors import (
     PeerRejected,
     StoreIdMismatch,
 )
+from raftify.settings.config import Config
+from raftify.settings.peers import Peer
 from raftify.transport.connection import rpc_errors
 from raftify.transport.grpc_transport import GrpcTransport
 from raftify.transport.interface import Handshake

@@ -12,7 +12,7 @@ import pytest
 
 import raftify
 from raftify import Config, create_client
-from raftify.common import forks as grpc_forks
+from raftify.concurrency import forks as grpc_forks
 from raftify.transport import grpc_fixes as poller
 from raftify.transport import grpc_fixes as wakeups
 from raftify.transport.connection.channel import Dialer, channel_options, server_options

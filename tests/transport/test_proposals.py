@@ -10,7 +10,6 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from raftify.common.config import Config
 from raftify.errors import (
     CertificateRejected,
     DeadlineExceeded,
@@ -21,6 +20,7 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
 )
+from raftify.settings.config import Config
 from raftify.transport import authorization as recheck
 from raftify.transport import connect
 from raftify.transport.incoming import call_streams as propose_server

@@ -8,7 +8,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.errors import (
     DeadlineExceeded,
     PeerUnreachable,
@@ -16,6 +15,7 @@ from raftify.errors import (
     QueryFailed,
     TransportError,
 )
+from raftify.settings.config import Config
 from raftify.transport import connect
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from tests.transport.fakes import PATIENCE, Running

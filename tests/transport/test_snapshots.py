@@ -15,13 +15,13 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import (
     SnapshotOutOfDate,
     StorageCorrupted,
     StorageFull,
 )
+from raftify.settings.config import Config
 from raftify.transport.outgoing import sending_transport as snapshot_sender
 from raftify.wire.records import SnapshotDescriptor
 from tests.transport.fakes import (

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import Peer
 from raftify.errors import NodeStopped, OutcomeUnknown, PeerUnreachable
+from raftify.settings.config import Config
+from raftify.settings.peers import Peer
 from raftify.transport.grpc_transport import GrpcTransport
 from tests.support import runs
 from tests.support.ports import free_port

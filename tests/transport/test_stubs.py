@@ -11,8 +11,8 @@ import grpc
 import pytest
 from google.protobuf.descriptor import MethodDescriptor
 
-from raftify.common.config import Config
 from raftify.errors import MalformedMessage, OutcomeUnknown
+from raftify.settings.config import Config
 from raftify.transport import connect
 from raftify.transport.connection.channel import RaftStub
 from raftify.transport.handshake import ACCEPTED_KEY

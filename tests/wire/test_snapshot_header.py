@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftify.common.threads import Executors, ThreadWorker
+from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.errors import StorageCorrupted
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.condition import StateCondition

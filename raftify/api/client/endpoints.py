@@ -44,9 +44,7 @@ from collections.abc import Container, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from raftify.common.config import Config
-from raftify.common.peers import Address, ClusterView, Membership
-from raftify.common.tasks import Deadline, settle
+from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
@@ -59,6 +57,8 @@ from raftify.errors import (
 )
 from raftify.errors.effects import without_timeout
 from raftify.errors.text import group_addresses, join_by_address
+from raftify.settings.config import Config
+from raftify.settings.peers import Address, ClusterView, Membership
 from raftify.transport.interface import RemoteNode
 
 #: The shortest timeout of a question in a search, in seconds. The timeout is longer if a caller

@@ -11,7 +11,7 @@ from random import Random
 from typing import Final, TypeVar
 
 from raftify.api.client.endpoints import PROBE_TIMEOUT, EndpointTracker
-from raftify.common.tasks import MAX_DELAY, Backoff, Deadline
+from raftify.concurrency.tasks import MAX_DELAY, Backoff, Deadline
 from raftify.errors import (
     DeadlineExceeded,
     LeaderTransferring,

@@ -29,9 +29,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, ParamSpec, TypeVar
 
-from raftify.common.tasks import FAILURES
-from raftify.common.threads import SerialExecutor
-from raftify.common.tracebacks import place_of
+from raftify.concurrency.tasks import FAILURES
+from raftify.concurrency.threads import SerialExecutor
 from raftify.errors import (
     ConfigError,
     NodeStopped,
@@ -39,6 +38,7 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
 )
+from raftify.errors.tracebacks import place_of
 from raftify.node.shared.condition import (
     CallRecords,
     StateMachineCall,

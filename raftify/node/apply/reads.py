@@ -29,12 +29,12 @@ from hashlib import blake2b
 from itertools import chain, islice
 from typing import Any, Final, Literal, TypeVar, cast
 
-from raftify.common.tasks import FAILURES, BackgroundTasks, run_to_end
-from raftify.common.threads import Executors, SerialExecutor
-from raftify.common.tracebacks import place_of
+from raftify.concurrency.tasks import FAILURES, BackgroundTasks, run_to_end
+from raftify.concurrency.threads import Executors, SerialExecutor
 from raftify.errors import ConfigError, NodeStopped, QueryFailed, RaftifyError, RejectEntry
 from raftify.errors.effects import timed_out
 from raftify.errors.reasons import decode_reason, encode_reason
+from raftify.errors.tracebacks import place_of
 from raftify.node.apply.calls import Work
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.condition import (

@@ -37,8 +37,8 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
-from raftify.common.tracebacks import drop_tracebacks
 from raftify.errors import StateMachineError, StorageError
+from raftify.errors.tracebacks import drop_tracebacks
 from raftify.node.apply.entries import BATCH_BYTES, count_first_term, payloads_of, stamps_in
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.state import NodeState

@@ -35,7 +35,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import BinaryIO, Final
 
-from raftify.common.peers import MAX_FEATURE_LEVEL, Peer, label_of
 from raftify.core.raw_node import RawNode, SnapshotStatus
 from raftify.core.types import INVALID_ID, ConfChangeV2, Message, Snapshot
 from raftify.errors import (
@@ -58,6 +57,7 @@ from raftify.node.shared.context import NodeContext
 from raftify.node.snapshots.manager import SnapshotManager
 from raftify.node.start.discovery import Discovery
 from raftify.node.status.metrics import Readiness
+from raftify.settings.peers import MAX_FEATURE_LEVEL, Peer, label_of
 from raftify.transport.handshake import (
     is_same_secret,
     receiver_proof,

@@ -33,13 +33,13 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 
-from raftify.common.peers import Membership, Peer
 from raftify.core.confchange_codec import decode_conf_change, decode_conf_change_v2, into_v2
 from raftify.core.raw_node import RawNode, describe_conf_state
 from raftify.core.types import ConfChangeV2, Entry, EntryType
 from raftify.errors import ConfChangeRejected, MalformedMessage, RaftifyError, StorageError
 from raftify.node.apply.entries import state_command
 from raftify.node.loop.waiters import EntryWaiters
+from raftify.settings.peers import Membership, Peer
 from raftify.wire.records import (
     BlockMachines,
     RejectFailed,

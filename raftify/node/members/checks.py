@@ -36,12 +36,19 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from raftify.common.peers import InitialRole, Membership, Peer, check_node_id, check_peer, label_of
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfChangeRejected, JoinRejected, PermissionDenied
 from raftify.node.loop.conf_changes import added_peers
 from raftify.node.shared.peers import PeerActivity
 from raftify.node.shared.queue import RawNodeView
+from raftify.settings.peers import (
+    InitialRole,
+    Membership,
+    Peer,
+    check_node_id,
+    check_peer,
+    label_of,
+)
 from raftify.wire.records import encode_peers
 
 #: A new id can be at most this far above the highest one. Lower ids count as used, so without a

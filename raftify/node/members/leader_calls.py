@@ -37,7 +37,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, TypeVar
 
-from raftify.common.peers import Membership
 from raftify.core.types import INVALID_ID
 from raftify.errors import (
     ConfigError,
@@ -53,6 +52,7 @@ from raftify.errors.effects import name_timeout
 from raftify.errors.reasons import ErrorReason
 from raftify.node.shared.context import NodeContext
 from raftify.node.shared.state import LAG
+from raftify.settings.peers import Membership
 from raftify.transport.interface import NodeApi, RemoteNode
 from raftify.transport.run import Outcome, Run
 from raftify.wire.records import Confirmation

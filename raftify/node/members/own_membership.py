@@ -37,11 +37,11 @@ from collections.abc import Set as AbstractSet
 from dataclasses import replace
 from typing import Final
 
-from raftify.common.peers import Peer
 from raftify.core.types import INVALID_INDEX, Message, MessageType
 from raftify.errors import RaftifyError
 from raftify.node.members.leader_calls import LeaderClient
 from raftify.node.shared.context import NodeContext
+from raftify.settings.peers import Peer
 
 #: The term of a contact message; see `_send_handshakes`.
 _OLDEST_TERM: Final = 1

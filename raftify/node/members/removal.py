@@ -37,8 +37,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from raftify.common.peers import Membership
-from raftify.common.tasks import Deadline
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeType, ConfChangeV2
 from raftify.errors import (
     DeadlineExceeded,
@@ -54,6 +53,7 @@ from raftify.node.members.leader_calls import LeaderClient
 from raftify.node.members.transfer import LeaderTransfer
 from raftify.node.shared.context import NodeContext
 from raftify.node.shared.state import NodeState
+from raftify.settings.peers import Membership
 from raftify.transport.interface import NodeApi
 
 _ADVICE: Final = (

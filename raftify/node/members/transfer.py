@@ -48,13 +48,13 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
-from raftify.common.peers import label_of
-from raftify.common.tasks import Deadline
+from raftify.concurrency.tasks import Deadline
 from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfChangeRejected, NotLeader, OutcomeUnknown, RaftifyError
 from raftify.errors.effects import write_in_progress
 from raftify.node.shared.context import NodeContext
+from raftify.settings.peers import label_of
 from raftify.wire.report import MemberHealth
 
 #: Election timeouts for which a voter is not ready after a transfer to it has failed.

@@ -15,9 +15,9 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Final, NamedTuple, ParamSpec, Self, TypeVar
 
-from raftify.common.process import walk_coroutine
-from raftify.common.tracebacks import place_of
+from raftify.concurrency.process import walk_coroutine
 from raftify.errors import InvariantViolation, NodeStopped
+from raftify.errors.tracebacks import place_of
 from raftify.node.shared.approvals import Approvals
 from raftify.state_machine.time_source import CURRENT_SOURCE, NO_SOURCE
 

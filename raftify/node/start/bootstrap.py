@@ -49,7 +49,6 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Final
 
-from raftify.common.peers import DiscoveryAnswer, InitialRole, Membership, Peer, Peers
 from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, ConfChangeSingle, ConfChangeType, ConfChangeV2, Snapshot
 from raftify.errors import (
@@ -72,6 +71,7 @@ from raftify.node.start.discovery import (
     with_ids,
 )
 from raftify.node.start.split_brain import SplitBrainCheck
+from raftify.settings.peers import DiscoveryAnswer, InitialRole, Membership, Peer, Peers
 from raftify.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.wire.records import SnapshotDescriptor, encode_peers
 from raftify.wire.report import RunningState

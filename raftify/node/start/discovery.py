@@ -44,20 +44,7 @@ from hashlib import sha256
 from random import Random
 from typing import Final, NamedTuple
 
-from raftify.common.config import is_loopback
-from raftify.common.peers import (
-    MAX_FEATURE_LEVEL,
-    Address,
-    DiscoveryAnswer,
-    InitialRole,
-    Membership,
-    Peer,
-    Peers,
-    fingerprint,
-    reachable_address,
-)
-from raftify.common.tasks import Deadline
-from raftify.common.tls import MACHINE_NAME
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState, Snapshot
 from raftify.errors import (
     ConfChangeRejected,
@@ -70,6 +57,19 @@ from raftify.errors import (
 from raftify.errors.effects import write_in_progress
 from raftify.node.shared.context import NodeContext
 from raftify.node.shared.state import NodeState
+from raftify.settings.config import is_loopback
+from raftify.settings.peers import (
+    MAX_FEATURE_LEVEL,
+    Address,
+    DiscoveryAnswer,
+    InitialRole,
+    Membership,
+    Peer,
+    Peers,
+    fingerprint,
+    reachable_address,
+)
+from raftify.settings.tls import MACHINE_NAME
 from raftify.storage.log_state import BOOTSTRAP_INDEX, RECOVERY_TERM_STEP, bootstrap_state
 from raftify.storage.memory import MemStorage
 from raftify.transport.handshake import is_same_secret

@@ -42,8 +42,6 @@ from typing import Final
 from uuid import uuid4
 from weakref import WeakSet
 
-from raftify.common.config import Config, has_default_path, initial_peers_of
-from raftify.common.peers import Address, Membership, Peer, label_of
 from raftify.core.types import (
     INVALID_ID,
     INVALID_INDEX,
@@ -64,6 +62,8 @@ from raftify.node.apply.approvals import write_note
 from raftify.node.apply.entries import state_command
 from raftify.node.shared.approvals import Report
 from raftify.node.start.discovery import ClusterSettings, check_initial_member, first_membership
+from raftify.settings.config import Config, has_default_path, initial_peers_of
+from raftify.settings.peers import Address, Membership, Peer, label_of
 from raftify.storage.backend import os_errors
 from raftify.storage.backup_file import VerifiedBackup, open_snapshot_in, read_backup
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch

@@ -46,11 +46,11 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from raftify.common.peers import DiscoveryAnswer
 from raftify.errors import PeerRejected, RaftifyError, StorageError, StoreIdMismatch
 from raftify.node.loop.ready_loop import ReadyLoop
 from raftify.node.shared.context import NodeContext
 from raftify.node.start.discovery import ClusterSettings, Discovery, store_of
+from raftify.settings.peers import DiscoveryAnswer
 from raftify.storage.log_state import BOOTSTRAP_INDEX
 
 #: The value of `NodeState.rival_uid` while the only voter of a cluster listens for calls after its

@@ -9,11 +9,11 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Final
 
-from raftify.common.peers import label_of
 from raftify.errors import Overloaded, RaftifyError
 from raftify.node.members.leader_calls import LeaderClient
 from raftify.node.shared.context import NodeContext
 from raftify.node.status.problems import HealthMonitor
+from raftify.settings.peers import label_of
 from raftify.transport.connection.tls import days_left
 from raftify.transport.interface import Health, NodeApi
 from raftify.wire.report import Metrics, PeerMetrics, RunningState

@@ -33,7 +33,7 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raftify.common.arguments import plain_number
+from raftify.errors.arguments import plain_number
 from raftify.state_machine.changes import (
     COLLECTIONS,
     CONVERSIONS,

@@ -28,8 +28,8 @@ from itertools import chain, islice
 from typing import Any, Final
 from zlib import crc32
 
-from raftify.common.arguments import plain_number
 from raftify.errors import ConfigError, UnsupportedSnapshot
+from raftify.errors.arguments import plain_number
 from raftify.state_machine.changes import (
     COLLECTIONS,
     CONVERSIONS,

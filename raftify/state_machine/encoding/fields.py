@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 from msgspec import UNSET, Raw
 
-from raftify.common.arguments import short_repr
+from raftify.errors.arguments import short_repr
 from raftify.errors.text import SAME_ZONES
 from raftify.state_machine.encoding.schema import (
     FIELDS_SET,

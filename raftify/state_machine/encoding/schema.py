@@ -41,7 +41,7 @@ import msgspec
 from msgspec import UNSET, Struct, field
 from msgspec import inspect as types
 
-from raftify.common.arguments import plain_number, short_repr
+from raftify.errors.arguments import plain_number, short_repr
 
 #: The types without parts. Each has a name in a schema, and msgspec's description.
 _SCALARS: Final = (

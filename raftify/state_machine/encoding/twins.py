@@ -51,7 +51,7 @@ from typing import (
 
 import msgspec
 
-from raftify.common.arguments import short_repr
+from raftify.errors.arguments import short_repr
 from raftify.state_machine.encoding.schema import (
     FIELDS_SET,
     TAG,

@@ -29,8 +29,8 @@ from pathlib import Path
 from threading import Lock, get_ident
 from typing import Any, Final
 
-from raftify.common.tracebacks import program_block
 from raftify.errors import ConfigError, RejectEntry, StorageError, UnsupportedSnapshot
+from raftify.errors.tracebacks import program_block
 from raftify.state_machine.time_source import CURRENT_SOURCE, NO_SOURCE
 
 #: Ends each statement of raftify. The authorizer does not see a text that is compiled already, so a

@@ -30,9 +30,9 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NoReturn, Self
 
-from raftify.common.arguments import user_path
-from raftify.common.tracebacks import place_of, with_place
 from raftify.errors import ConfigError, RejectEntry, StorageCorrupted, StorageError
+from raftify.errors.arguments import user_path
+from raftify.errors.tracebacks import place_of, with_place
 from raftify.state_machine import BinaryWriter, StateView, StreamingStateMachine, has_after_restore
 from raftify.state_machine.changes import OWN_ATTRIBUTES, NoteOfAttributes, data_attributes
 from raftify.state_machine.sqlite.connection import (

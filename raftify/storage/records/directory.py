@@ -52,7 +52,13 @@ from io import FileIO
 from pathlib import Path
 from typing import Final, Protocol
 
-from raftify.common.files import LOCK_SUFFIX, OpenFiles, private_opener, reject_links, sync_file
+from raftify.concurrency.files import (
+    LOCK_SUFFIX,
+    OpenFiles,
+    private_opener,
+    reject_links,
+    sync_file,
+)
 from raftify.errors import (
     ConfigError,
     NotALogDirectory,

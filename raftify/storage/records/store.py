@@ -47,11 +47,8 @@ from itertools import accumulate
 from pathlib import Path
 from typing import BinaryIO, ClassVar, Final, Self, TypeVar
 
-from raftify.common.arguments import user_path
-from raftify.common.config import Config
-from raftify.common.files import reject_links
-from raftify.common.forks import FORK_HINT, forbid_after_fork
-from raftify.common.peers import Membership
+from raftify.concurrency.files import reject_links
+from raftify.concurrency.forks import FORK_HINT, forbid_after_fork
 from raftify.core.runs import count_entries
 from raftify.core.types import (
     INVALID_ID,
@@ -63,7 +60,10 @@ from raftify.core.types import (
     data_size,
 )
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
+from raftify.errors.arguments import user_path
 from raftify.errors.text import line_logger
+from raftify.settings.config import Config
+from raftify.settings.peers import Membership
 from raftify.storage.backend import (
     ARCHIVE_NAMES,
     LOG_NAMES,

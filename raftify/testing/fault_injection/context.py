@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, TypeVar
 
-from raftify.common.config import Config
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError, RaftifyError
+from raftify.settings.config import Config
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.workload import Workload
 from raftify.testing.history.history import Call, Recorder

@@ -12,8 +12,8 @@ from pathlib import Path
 from threading import Thread
 from typing import Protocol
 
-from raftify.common.arguments import user_path
 from raftify.errors import ConfigError
+from raftify.errors.arguments import user_path
 from raftify.testing.fault_injection.runner import RunReport, run_seed, summary
 from raftify.testing.history import Inconclusive, NotLinearizable, save_html
 from raftify.testing.simulation.observer import Trace, sequence_diagram

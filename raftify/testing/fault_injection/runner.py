@@ -10,8 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from random import Random
 
-from raftify.common.peers import Membership
 from raftify.errors import RaftifyError
+from raftify.settings.peers import Membership
 from raftify.state_machine import AbstractStateMachine
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.actors import default_actors

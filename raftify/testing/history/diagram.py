@@ -9,7 +9,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from raftify.common.arguments import user_path
+from raftify.errors.arguments import user_path
 from raftify.testing.history.history import Operation, Outcome
 from raftify.testing.history.linearizability import (
     CheckResult,

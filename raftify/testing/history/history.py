@@ -20,9 +20,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TextIO, overload
 
-from raftify.common.arguments import user_path
-from raftify.common.tasks import monotonic
+from raftify.concurrency.tasks import monotonic
 from raftify.errors import NodeStopped, PeerUnreachable, Rejected
+from raftify.errors.arguments import user_path
 
 
 class Outcome(Enum):

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any
 
-from raftify.common.tasks import monotonic
+from raftify.concurrency.tasks import monotonic
 from raftify.testing.errors import CheckFailed
 from raftify.testing.history.history import Operation, Outcome, check_hashable, validate_operations
 from raftify.testing.history.models import Constraints, Model, unconstrained

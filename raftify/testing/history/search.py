@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any
 
-from raftify.common.tasks import monotonic
+from raftify.concurrency.tasks import monotonic
 from raftify.testing.history.history import Operation, Outcome, check_hashable
 from raftify.testing.history.models import Constraints, Effect, Model, Window
 

@@ -21,11 +21,11 @@ from pathlib import Path
 from random import Random
 from typing import Final, cast
 
-from raftify.common.config import Config
-from raftify.common.peers import Membership
 from raftify.core.runs import singles
 from raftify.core.types import HardState
 from raftify.errors import RaftifyError, StorageLocked
+from raftify.settings.config import Config
+from raftify.settings.peers import Membership
 from raftify.storage import LmdbStorage, StableStorage
 from raftify.storage.backend import UNLIMITED, StorageSpace
 from raftify.storage.interface import NOTE_LENGTH, LiveNote

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, NoReturn, cast
 import grpc
 from grpc import ChannelConnectivity, StatusCode
 
-from raftify.common.tasks import settle
+from raftify.concurrency.tasks import settle
 from raftify.testing.simulation.network import (
     RETRANSMIT_SECONDS,
     ConnectionBroken,

@@ -11,9 +11,9 @@ from hashlib import blake2b, sha256
 from html import escape
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from raftify.common.peers import Membership
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import Entry, HardState, Message, MessageType, Role, Snapshot
+from raftify.settings.peers import Membership
 from raftify.testing.simulation.loop import SimulatedLoop
 from raftify.transport.incoming.admission import MESSAGES
 from raftify.wire import raft_service_pb2 as pb

@@ -21,8 +21,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raftify.common.process import class_reference, load_class, subprocess_environment
-from raftify.common.tasks import monotonic
+from raftify.concurrency.process import class_reference, load_class, subprocess_environment
+from raftify.concurrency.tasks import monotonic
 from raftify.storage import StableStorage
 from raftify.testing.suites.log_cases import Cases, take_step
 

@@ -17,8 +17,6 @@ from typing import ClassVar, Final
 
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import Membership, Peer
 from raftify.core.types import (
     NO_LIMIT,
     Entry,
@@ -37,6 +35,8 @@ from raftify.errors import (
     StorageIdentityMismatch,
     Unavailable,
 )
+from raftify.settings.config import Config
+from raftify.settings.peers import Membership, Peer
 from raftify.storage import KeyValueStorage, KeyValueStore, StableStorage, StoreIdentity, WriteBatch
 from raftify.wire.codec import encode_entry
 from raftify.wire.records import SnapshotDescriptor

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.peers import Membership
 from raftify.core.types import HardState, RaftState, Snapshot, SnapshotMetadata
 from raftify.errors import (
     InvariantViolation,
@@ -20,6 +19,7 @@ from raftify.errors import (
     StorageError,
     StorageIdentityMismatch,
 )
+from raftify.settings.peers import Membership
 from raftify.storage import MemStorage, StableStorage, StoreIdentity, WriteBatch
 from raftify.testing.suites.crash_writer import killed_writers
 from raftify.testing.suites.log_cases import (

@@ -48,9 +48,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftify.common.files import sync_file
-from raftify.common.tls import DOMAIN, HOLDER_NAME, MACHINE_NAME, ROLE_DOMAINS, Secret, SecretTls
+from raftify.concurrency.files import sync_file
 from raftify.errors import ConfigError
+from raftify.settings.tls import DOMAIN, HOLDER_NAME, MACHINE_NAME, ROLE_DOMAINS, Secret, SecretTls
 
 _PEM: Final = serialization.Encoding.PEM
 _CRL: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?-----END X509 CRL-----", re.DOTALL)

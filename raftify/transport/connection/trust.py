@@ -35,10 +35,10 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from raftify.common.peers import Address
-from raftify.common.tasks import monotonic
-from raftify.common.tls import HOLDER_NAME, SecretTls, TlsConfig
+from raftify.concurrency.tasks import monotonic
 from raftify.errors import CertificateRejected, ConfigError, PermissionDenied
+from raftify.settings.peers import Address
+from raftify.settings.tls import HOLDER_NAME, SecretTls, TlsConfig
 from raftify.transport.connection.rpc_errors import classify_socket_error
 from raftify.transport.connection.tls import files_of
 from raftify.transport.interface import CallerRole, VerifiedCaller

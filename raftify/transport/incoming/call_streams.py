@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from raftify.common.tasks import settle
+from raftify.concurrency.tasks import settle
 from raftify.core.types import NO_LIMIT
 from raftify.errors import (
     ConfigError,

@@ -139,7 +139,7 @@ class Cluster:
         # Another run of pytest can rename files in these folders during the copy.
         bytecode = shutil.ignore_patterns("__pycache__")
         shutil.copytree(ROOT / "raftify", source / "raftify", ignore=bytecode, dirs_exist_ok=True)
-        for name in ("pyproject.toml", "README.md", "raftify/common/version.py"):
+        for name in ("pyproject.toml", "README.md", "raftify/settings/version.py"):
             text = (ROOT / name).read_text()
             (source / name).write_text(text.replace(f'"{raftify.__version__}"', f'"{version}"'))
         self.build(source)

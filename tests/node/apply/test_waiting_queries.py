@@ -10,8 +10,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify.common.tasks import BackgroundTasks
-from raftify.common.threads import Executors, ThreadWorker
+from raftify.concurrency.tasks import BackgroundTasks
+from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.node.apply.calls import CallLock
 from raftify.node.apply.reads import MachineReads, machine_queries
 from raftify.node.apply.runner import StateMachineRunner

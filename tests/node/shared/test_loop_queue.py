@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftify.common.tasks import settle
+from raftify.concurrency.tasks import settle
 from raftify.core.types import Message, MessageType
 from raftify.node.shared.queue import ReadyLoopQueue
 

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from raftify.common.peers import Membership, Peer
 from raftify.core.types import ConfState
 from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
 from raftify.node.shared.state import NodeSetup, NodeState
+from raftify.settings.peers import Membership, Peer
 from raftify.storage.interface import StoreIdentity
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.report import RunningState

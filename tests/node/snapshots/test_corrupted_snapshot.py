@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster
 

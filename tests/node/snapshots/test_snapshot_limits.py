@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from raftify import Config, ConfigError
-from raftify.common.peers import Membership
 from raftify.core.types import Snapshot
 from raftify.node.snapshots.compaction import SnapshotLimits
+from raftify.settings.peers import Membership
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.records import SnapshotDescriptor
 from tests.support.simulation import follower, simulated

@@ -18,8 +18,8 @@ from random import Random
 from typing import Any
 
 from raftify.api.client.client import create_client
-from raftify.common.peers import Peer
 from raftify.errors import RaftifyError
+from raftify.settings.peers import Peer
 from tests.robustness.attacks.memory_limits import (
     ELECTION_TIMEOUT,
     SETTINGS,

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field, replace
 import grpc
 from google.protobuf.message import Message as ProtobufMessage
 
-from raftify.common.peers import Peer
-from raftify.common.tls import TlsConfig
 from raftify.core.types import Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import NodeRemoved, RaftifyError
+from raftify.settings.peers import Peer
+from raftify.settings.tls import TlsConfig
 from raftify.transport.connection.rpc_errors import (
     RpcContext,
     call_status,

@@ -10,9 +10,9 @@ from itertools import count
 from pathlib import Path
 
 from raftify.api.client.client import RaftServiceClient, create_client
-from raftify.common.config import Config
-from raftify.common.peers import Peer
-from raftify.common.tls import TlsConfig
+from raftify.settings.config import Config
+from raftify.settings.peers import Peer
+from raftify.settings.tls import TlsConfig
 from raftify.transport.connection.authority import Authority
 from tests.robustness.attacks.attacker import FORGED, OK, Attacker
 from tests.support.attacks.target import NON_MEMBER_ID, Target

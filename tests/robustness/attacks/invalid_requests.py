@@ -8,7 +8,7 @@ from random import Random
 import grpc
 from google.protobuf.message import Message as ProtobufMessage
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.transport.handshake import caller_metadata
 from raftify.wire import eraftpb_pb2 as raftpb
 from raftify.wire import raft_service_pb2 as pb

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from tests.robustness.attacks import resource_exhaustion
 from tests.support.attacks.target import Attack
 

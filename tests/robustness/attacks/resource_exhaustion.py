@@ -10,7 +10,7 @@ from random import Random
 
 import grpc
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.transport.connection.rpc_errors import StreamEnded, write
 from raftify.transport.handshake import Metadata
 from raftify.wire import raft_service_pb2 as pb

@@ -21,7 +21,7 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from raftify.common.tasks import new_event_loop
+from raftify.concurrency.tasks import new_event_loop
 from tests.robustness.chaos.faults import FAULTS
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
 from tests.robustness.chaos.power.cluster import missing_requirement

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from raftify.common.config import Config
-from raftify.common.peers import Peer
+from raftify.settings.config import Config
+from raftify.settings.peers import Peer
 from raftify.storage.interface import WriteBatch
 from raftify.storage.lmdb import LmdbStorage
 from raftify.transport.grpc_transport import GrpcTransport

@@ -36,7 +36,7 @@ from typing import Any
 
 from examples.support.children import Child, Children, free_ports
 from raftify.api.client.client import create_client
-from raftify.common.tasks import new_event_loop
+from raftify.concurrency.tasks import new_event_loop
 from tests.robustness import process_metrics
 from tests.robustness.load.growth import MIN_SAMPLES, Finding, judge, judge_restarts
 from tests.robustness.load.samples import SampleFile

@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 from examples.support.children import Children
-from raftify.common.tasks import new_event_loop
+from raftify.concurrency.tasks import new_event_loop
 from tests.robustness.load.__main__ import SETTINGS, LoadTest
 from tests.robustness.load.growth import MIN_SAMPLES, judge
 from tests.robustness.load.samples import SampleFile

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.tasks import settle
+from raftify.concurrency.tasks import settle
 from raftify.transport.connection.authority import Authority
 from tests.support.cli_process import Servers
 from tests.support.programs import needs_proc, read_until

@@ -7,8 +7,8 @@ from enum import StrEnum
 from random import Random
 from typing import NamedTuple
 
-from raftify.common.peers import Membership, Peers
 from raftify.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, PeerUnreachable
+from raftify.settings.peers import Membership, Peers
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import RunContext
 from raftify.testing.simulation.node import SimulatedNode

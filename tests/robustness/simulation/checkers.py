@@ -9,9 +9,9 @@ from pathlib import Path
 from random import Random
 
 from raftify.api.lifetime import LeaderTask
-from raftify.common.peers import Membership
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import NodeRemoved, NotALogDirectory, RaftifyError
+from raftify.settings.peers import Membership
 from raftify.storage.log_archive import ArchiveReader
 from raftify.storage.log_state import BOOTSTRAP_INDEX
 from raftify.testing.errors import CheckFailed

@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import replace
 from random import Random
 
-from raftify.common.peers import InitialRole, Peers
 from raftify.core.types import Role
 from raftify.errors import (
     ConfChangeRejected,
@@ -17,6 +16,7 @@ from raftify.errors import (
     StorageError,
     StoreIdMismatch,
 )
+from raftify.settings.peers import InitialRole, Peers
 from raftify.testing.fault_injection.context import (
     MachineState,
     NotPossible,

@@ -8,10 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
-from raftify.common.peers import Address
 from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, StorageError
 from raftify.node.shared.degradation import ClusterHealth
 from raftify.node.start.open_store import prepare_store
+from raftify.settings.peers import Address
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.invariants import AllInvariants

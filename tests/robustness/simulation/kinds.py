@@ -12,7 +12,7 @@ KINDS = {
     "network": "tests.robustness.simulation.network_run",
     "focused": "tests.robustness.simulation.focused.run",
     "core": "tests.robustness.simulation.core.core_run",
-    "start": "tests.cluster.lifecycle_run",
+    "start": "tests.node.start.lifecycle_run",
     "rollout": "tests.robustness.simulation.rollout_run",
     "failures": "tests.robustness.simulation.failures_run",
     "calls": "tests.robustness.simulation.calls.run",

@@ -9,9 +9,9 @@ from random import Random
 from typing import TypeVar
 
 from raftify import Raft, RaftServiceClient
-from raftify.common.peers import ClusterJoinTicket, InitialRole, Membership, Peer, Peers
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import NodeStopped, PendingConfChange, RaftifyError, Rejected
+from raftify.settings.peers import ClusterJoinTicket, InitialRole, Membership, Peer, Peers
 from raftify.testing.fault_injection.context import (
     Actor,
     NotPossible,

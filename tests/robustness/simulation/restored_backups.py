@@ -14,8 +14,8 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from raftify import RaftifyError
-from raftify.common.peers import Address
 from raftify.node.start.open_store import restore_backup
+from raftify.settings.peers import Address
 from raftify.storage.backup_file import read_backup
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor, sleep_until_end

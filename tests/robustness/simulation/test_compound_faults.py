@@ -9,8 +9,8 @@ from random import Random
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import Message, MessageType, Role
+from raftify.settings.config import Config
 from raftify.testing.fault_injection.context import NotPossible, RunContext
 from raftify.testing.fault_injection.workload import Store
 from raftify.testing.invariants import AllInvariants

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.testing.fault_injection.context import draw_node_config, draw_run_config
 from raftify.testing.fault_injection.workload import Store
 from raftify.testing.simulation import SimulatedCluster, simulate

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageFull
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage, LogReader, WriteBatch
 from tests.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.support.forked_python import PYTHON

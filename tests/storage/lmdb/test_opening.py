@@ -11,8 +11,6 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import MAX_FEATURE_LEVEL
 from raftify.core.types import HardState
 from raftify.errors import (
     NotALogDirectory,
@@ -20,6 +18,8 @@ from raftify.errors import (
     StorageError,
     StorageLocked,
 )
+from raftify.settings.config import Config
+from raftify.settings.peers import MAX_FEATURE_LEVEL
 from raftify.storage import LmdbStorage, LogReader, WriteBatch
 from raftify.storage.records import directory
 from raftify.storage.records import format as schema

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import HardState
 from raftify.errors import Compacted, StorageCorrupted, StorageError, StorageLocked, Unavailable
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage, LogReader, WriteBatch
 from raftify.storage.backend import Environment, Transaction
 from raftify.storage.lmdb import LmdbEnvironment
@@ -103,7 +103,7 @@ def test_missing_and_misplaced_blocks_are_detected(tmp_path: Path) -> None:
 
 _WRITER = """
 import sys
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.core.types import HardState
 from raftify.storage import LmdbStorage, WriteBatch
 from tests.storage.making import *
@@ -147,7 +147,7 @@ def test_log_of_a_running_node_can_be_read(tmp_path: Path) -> None:
 
 _GROW = """
 import sys
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage, WriteBatch
 from tests.storage.making import *
 storage = LmdbStorage.create(sys.argv[1], Config(lmdb_map_size=64 << 20))
@@ -198,7 +198,7 @@ def test_killed_reader_does_not_prevent_page_reuse(tmp_path: Path) -> None:
 
 _REPLACE = """
 import sys
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.core.types import HardState
 from raftify.storage import LmdbStorage, WriteBatch
 from tests.storage.making import *

@@ -18,9 +18,9 @@ from unittest.mock import ANY, Mock
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import Entry, HardState
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage, LogReader, StableStorage, WriteBatch
 from raftify.storage.lmdb import LmdbEnvironment
 from raftify.storage.records.directory import LocalTailFile, set_aside_log, take_back_log

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageError
+from raftify.settings.config import Config
 from raftify.storage import LmdbStorage, WriteBatch
 from raftify.storage.backend import Transaction
 from raftify.storage.records import store as record_store

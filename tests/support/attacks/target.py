@@ -9,10 +9,10 @@ from random import Random
 
 import grpc
 
-from raftify.common.config import Config
-from raftify.common.peers import Membership, Peer
-from raftify.common.tls import TlsConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
+from raftify.settings.config import Config
+from raftify.settings.peers import Membership, Peer
+from raftify.settings.tls import TlsConfig
 from raftify.transport import connect
 from raftify.transport.connection.rpc_errors import StreamEnded, final_status, write
 from raftify.transport.connection.tls import channel_credentials

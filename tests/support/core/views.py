@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftify.common.peers import Membership
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import ConfState, Entry, HardState, Role, Snapshot, SnapshotMetadata
+from raftify.settings.peers import Membership
 from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 
 

@@ -46,8 +46,8 @@ import pytest
 from pytest_timeout import Settings, is_debugging
 from xdist.scheduler import LoadFileScheduling
 
-from raftify.common.process import format_stacks
-from raftify.common.tasks import monotonic
+from raftify.concurrency.process import format_stacks
+from raftify.concurrency.tasks import monotonic
 
 REAL_TIME_FACTOR = 10
 REPEAT_SECONDS = 10.0

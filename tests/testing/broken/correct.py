@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Self
 
-from raftify.common.peers import Membership
 from raftify.core.types import Snapshot
+from raftify.settings.peers import Membership
 from raftify.storage import MemStorage, StoreIdentity, WriteBatch
 from raftify.storage.log_state import LogState
 from raftify.storage.memory import _View

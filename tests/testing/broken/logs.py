@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from dataclasses import replace
 
-from raftify.common.peers import Membership
 from raftify.core.types import Entry, HardState, RaftState
 from raftify.errors import Compacted, InvariantViolation, Unavailable
+from raftify.settings.peers import Membership
 from raftify.storage import StoreIdentity, WriteBatch
 from raftify.storage.log_state import bootstrap_state
 from raftify.storage.memory import _View

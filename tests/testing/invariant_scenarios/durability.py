@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from raftify.common.peers import Membership
 from raftify.core.types import HardState, Message, MessageType
+from raftify.settings.peers import Membership
 from raftify.testing.invariants.base import Invariant
 from raftify.testing.invariants.durability import (
     AckedEntriesAreKept,

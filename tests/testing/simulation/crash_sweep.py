@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from raftify.common.config import Config
 from raftify.errors import RaftifyError
+from raftify.settings.config import Config
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from tests.support.arguments import count, natural

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from raftify.common.config import Config
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
+from raftify.settings.config import Config
 from raftify.storage import MemStorage, StableStorage
 from raftify.testing.simulation.disk import SimulatedDisk
 from raftify.testing.simulation.disk_files import ProcessIsDead

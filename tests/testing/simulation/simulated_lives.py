@@ -6,8 +6,8 @@ import asyncio
 import sys
 from contextlib import suppress
 
-from raftify.common.config import Config
 from raftify.errors import RaftifyError
+from raftify.settings.config import Config
 from raftify.testing.simulation import (
     LinkConditions,
     SimulatedCluster,

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.ready import Ready, ReadyQueue
 from raftify.core.types import Entry, Message, MessageType, Role
 from raftify.errors import RaftifyError, StateMachineError
+from raftify.settings.config import Config
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import (
     InvariantFailure,

@@ -8,9 +8,9 @@ from random import Random
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageError, StorageFull, StorageLocked
+from raftify.settings.config import Config
 from raftify.storage import StableStorage, WriteBatch
 from raftify.testing import DurableStorageSuite
 from raftify.testing.simulation.disk import SimulatedDisk

@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageCorrupted, StorageError
+from raftify.settings.config import Config
 from raftify.storage import StableStorage, WriteBatch
 from raftify.storage.log_archive import ArchiveReader, LogArchive
 from raftify.storage.records import format as schema

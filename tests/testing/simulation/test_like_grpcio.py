@@ -11,7 +11,7 @@ import grpc
 import pytest
 from grpc import ChannelConnectivity, StatusCode
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.testing.simulation.grpc import SimulatedChannel, SimulatedServer
 from raftify.testing.simulation.network import Host

@@ -8,9 +8,9 @@ from itertools import pairwise
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.core.types import Message, MessageType
 from raftify.errors import NoLeader, OutcomeUnknown
+from raftify.settings.config import Config
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import Delivered, Disturbed, Dropped, Sent

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from raftify.common.config import Config
 from raftify.errors import OutcomeUnknown
+from raftify.settings.config import Config
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.testing.simulation.instrumentation import Latency, SimulatedWorker
 from tests.support.machines import Tally

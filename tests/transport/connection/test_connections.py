@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from raftify.api.client.client import create_client
-from raftify.common.config import Config
 from raftify.errors import NotLeader, OutcomeUnknown
+from raftify.settings.config import Config
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from tests.support import runs

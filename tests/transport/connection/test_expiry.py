@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.tls import TlsConfig
+from raftify.settings.config import Config
+from raftify.settings.tls import TlsConfig
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.tls import CertificateExpiryMonitor, days_left
 from tests.support.certificates import DAY, HOST, Authority

@@ -15,9 +15,9 @@ import pytest
 
 from raftify import create_client
 from raftify.api.raft import Raft
-from raftify.common.config import Config
-from raftify.common.tls import generate_secret
 from raftify.errors import AddressInUse, ConfigError, TransportError
+from raftify.settings.config import Config
+from raftify.settings.tls import generate_secret
 from raftify.storage.memory import MemStorage
 from raftify.transport import grpc_transport
 from raftify.transport.grpc_transport import GrpcTransport, resolve_own_address

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftify.common.config import Config
+from raftify.settings.config import Config
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport import connect
 from raftify.transport.connection.channel import Pacer, Receipts

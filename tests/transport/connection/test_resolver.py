@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftify.common.config import Config
-from raftify.common.peers import Address
 from raftify.errors import CertificateRejected, PeerUnreachable
+from raftify.settings.config import Config
+from raftify.settings.peers import Address
 from raftify.transport import connect
 from raftify.transport.connection.channel import Dialer
 from tests.support import runs

@@ -14,8 +14,6 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from raftify.common.config import Config
-from raftify.common.tls import TlsConfig
 from raftify.errors import (
     CertificateRejected,
     ConfigError,
@@ -24,6 +22,8 @@ from raftify.errors import (
     PermissionDenied,
     TransportError,
 )
+from raftify.settings.config import Config
+from raftify.settings.tls import TlsConfig
 from raftify.transport import connect
 from raftify.transport.connection.channel import Dialer
 from raftify.transport.connection.rpc_errors import classify_connection_error

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify.common.tls import TlsConfig
 from raftify.errors import CertificateRejected, PeerUnreachable, PermissionDenied, TransportError
+from raftify.settings.tls import TlsConfig
 from raftify.transport.connection.rpc_errors import (
     classify_connection_error,
     classify_socket_error,

@@ -12,8 +12,8 @@ from typing import Any
 import grpc
 import pytest
 
-from raftify.common.config import Config
 from raftify.errors import PeerUnreachable
+from raftify.settings.config import Config
 from raftify.transport.connection.channel import Dialer
 from tests.support.ports import free_address
 

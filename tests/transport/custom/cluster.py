@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 from raftify import Config, MemStorage, Raft, RaftServiceClient, create_client
-from raftify.common.tls import generate_secret
+from raftify.settings.tls import generate_secret
 from raftify.testing import MemoryNetwork
 from raftify.transport.custom.remote import SIGNATURE_BYTES, Network
 from raftify.wire import raft_service_pb2 as pb

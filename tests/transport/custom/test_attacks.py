@@ -14,8 +14,7 @@ from unittest.mock import patch
 import pytest
 
 from raftify import Config, MemStorage, Raft
-from raftify.common.tasks import settle
-from raftify.common.tls import generate_secret
+from raftify.concurrency.tasks import settle
 from raftify.core.types import Message, MessageType
 from raftify.errors import (
     CertificateRejected,
@@ -25,6 +24,7 @@ from raftify.errors import (
     PeerUnreachable,
     PermissionDenied,
 )
+from raftify.settings.tls import generate_secret
 from raftify.testing import MemoryNetwork
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.network import flip_bit

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from raftify import new_event_loop
-from raftify.common.tls import generate_secret
+from raftify.settings.tls import generate_secret
 from tests.robustness.chaos.gray.faults import FAULTS, RANDOM_LOSS, Fault
 from tests.robustness.chaos.gray.measure import SETTLED, Result, measure, table
 from tests.robustness.chaos.gray.packets import TUN, PacketNetwork

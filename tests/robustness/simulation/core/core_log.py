@@ -5,7 +5,6 @@ from __future__ import annotations
 from copy import copy
 from dataclasses import replace
 
-from raftify.common.peers import Membership
 from raftify.core.ready import Ready
 from raftify.core.types import Entry, HardState, RaftState, Snapshot, limit_size
 from raftify.errors import (
@@ -14,6 +13,7 @@ from raftify.errors import (
     SnapshotTemporarilyUnavailable,
     Unavailable,
 )
+from raftify.settings.peers import Membership
 
 
 class StoredLog:

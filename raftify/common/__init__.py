@@ -1,1 +1,0 @@
-"""What all other folders use: settings, the ids of members, tasks, threads and files."""

@@ -1,0 +1,1 @@
+"""What a program tells a node or a client: its settings, its secrets and its members."""
