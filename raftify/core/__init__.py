@@ -37,7 +37,6 @@ needs, with the errors of `RawNode.step` and of a `Storage`. The files, in the o
     confchange_codec.py    the bytes of a change in the log
 """
 
-from raftify._exports import report_as_public as _report_as_public
 from raftify.core.confchange_codec import (
     decode_conf_change,
     decode_conf_change_v2,
@@ -122,4 +121,3 @@ __all__ = [
     "encode_conf_change_v2",
     "limit_size",
 ]
-_report_as_public(__name__, map(globals().get, __all__))

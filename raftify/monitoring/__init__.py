@@ -25,7 +25,6 @@ prometheus.py       converts a report to metrics
 from typing import TYPE_CHECKING, Final
 
 from raftify._exports import import_lazily as _import_lazily
-from raftify._exports import report_as_public as _report_as_public
 from raftify.settings.peers import ClusterView
 from raftify.transport.interface import Health
 from raftify.wire.report import (
@@ -64,7 +63,6 @@ __all__ = [
     "export_metrics",
     "serve_http",
 ]
-_report_as_public(__name__, map(globals().get, __all__))
 
 #: Seconds after which the console shows a node as not answering. Together with the intervals of
 #: the polls and of the messages to a page, the page shows a frozen node within a second.

@@ -14,7 +14,6 @@ recoverable.py      checks the data of a stopped node before a recovery
 history/            for tools: `LogReader`, the archive of compacted entries, and backup files
 """
 
-from raftify._exports import report_as_public as _report_as_public
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
 from raftify.storage.key_value import KeyValueStorage, KeyValueStore
 from raftify.storage.lmdb import LmdbStorage
@@ -33,4 +32,3 @@ __all__ = [
     "StoreIdentity",
     "WriteBatch",
 ]
-_report_as_public(__name__, map(globals().get, __all__))

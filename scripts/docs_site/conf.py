@@ -12,11 +12,7 @@ from docutils import nodes
 from sphinx.util.logging import getLogger
 
 import raftify
-from raftify import _exports as exports
 from scripts.docs_site import docstrings, sessions
-
-# autodoc reads the comments of attributes from the file of the module that a class reports.
-vars(exports)["report_as_public"] = lambda *_: None
 
 project = "raftify"
 html_title = f"raftify {raftify.__version__}"

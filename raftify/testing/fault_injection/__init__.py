@@ -23,7 +23,6 @@ The files, in the order of reading:
 
 from __future__ import annotations
 
-from raftify._exports import report_as_public as _report_as_public
 from raftify.testing.fault_injection.actors import default_actors
 from raftify.testing.fault_injection.context import (
     Actor,
@@ -47,4 +46,3 @@ __all__ = [
     "run_seed",
     "sleep_until_end",
 ]
-_report_as_public(__name__, map(globals().get, __all__))

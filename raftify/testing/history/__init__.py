@@ -28,7 +28,6 @@ The files, in the order of reading:
     diagram.py           draws the result
 """
 
-from raftify._exports import report_as_public as _report_as_public
 from raftify.testing.history.diagram import save_html
 from raftify.testing.history.history import Call, History, Operation, Outcome, Recorder
 from raftify.testing.history.linearizability import (
@@ -73,4 +72,3 @@ __all__ = [
     "read_your_writes",
     "save_html",
 ]
-_report_as_public(__name__, map(globals().get, __all__))

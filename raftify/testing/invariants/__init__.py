@@ -21,7 +21,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
-from raftify._exports import report_as_public as _report_as_public
 from raftify.core.types import Entry, Message
 from raftify.errors import StorageError
 from raftify.testing.invariants.base import Invariant, LogInvariant, LogTracker, StateDiff
@@ -226,4 +225,3 @@ def _overrides(invariant: Invariant, method: str) -> bool:
 
 
 __all__ = ["AllInvariants"]
-_report_as_public(__name__, map(globals().get, __all__))
