@@ -508,11 +508,6 @@ PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
 _NO_SETTINGS: Final = (ADDRESS_VARIABLE, PROFILE_VARIABLE)
 #: A setting that nodes and clients also read without `Config.load`.
 CLUSTER_ID_VARIABLE: Final = "RAFTIFY_CLUSTER_ID"
-#: The end of the error for a value that a shell would have changed.
-SHELL_SYNTAX: Final = (
-    "has a quote, a comment or a `$`, which `docker run --env-file` passes on as a part of the "
-    "value. Write only the value itself after the `=`"
-)
 #: Separates a table from its setting in a variable name: RAFTIFY_RAFT_CONFIG__ELECTION_TICK.
 _TABLE_SEPARATOR: Final = "__"
 #: For a Service named "raftify-metrics", Kubernetes sets RAFTIFY_METRICS_SERVICE_HOST and other

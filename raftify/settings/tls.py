@@ -36,7 +36,12 @@ from typing import Any, Final, TypeAlias
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import user_path
-from raftify.settings.config import SHELL_SYNTAX
+
+#: The end of the error for a value that a shell would have changed.
+SHELL_SYNTAX: Final = (
+    "has a quote, a comment or a `$`, which `docker run --env-file` passes on as a part of the "
+    "value. Write only the value itself after the `=`"
+)
 
 _CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----"
 _KEY: Final = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----")
