@@ -376,7 +376,8 @@ def test_the_names_of_attributes_select_no_code() -> None:
 
 @pytest.mark.parametrize("attributes", [{"reason": "a"}, {"reason": "a", "price": []}])
 def test_attributes_of_another_release_give_a_base_with_a_note(attributes: dict[str, Any]) -> None:
-    error = received(["SoldOut", "ShopError"], **attributes)
+    # A page of the manual can have defined another `SoldOut` in this process.
+    error = received([f"{__name__}.SoldOut", "ShopError"], **attributes)
     assert type(error) is ShopError
     assert "SoldOut" in error.__notes__[0]
 

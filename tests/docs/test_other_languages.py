@@ -138,7 +138,7 @@ async def test_a_call_after_a_refused_one_needs_another_predecessor() -> None:
 
 def test_the_table_has_the_statuses_of_the_errors() -> None:
     rows = re.findall(r"(?m)^\| (`.*`) \| `([A-Z_]+)` \|", PAGE)
-    assert len(rows) == 11
+    assert len(rows) == 12
     for kinds, status in rows:
         for kind in re.findall(r"\w+", kinds):
             assert status_of(getattr(errors, kind)("")).name == status

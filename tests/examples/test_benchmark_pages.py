@@ -48,7 +48,7 @@ def test_the_pages_get_the_medians_of_a_run_without_objections(tmp_path: Path) -
 
 
 def test_both_disks_share_their_rounds():
-    (loads,) = [each for each in parts_with([TYPED]).values() if len(each) > 1]
+    loads = parts_with([TYPED])["writes"]
     disks = {load.title: load.rows.get(TYPED.title) for load in loads}
     assert (disks[WRITE].has_slow_disk, disks[SLOW_WRITE].has_slow_disk) == (False, True)
 

@@ -7,6 +7,7 @@ import pytest
 
 from raftify import Rejected
 from raftify.node.apply.runner import StateMachineRunner
+from raftify.transport.run import FIRST_WINDOW
 from tests.support.inspection import inside
 from tests.support.releases.failures import (
     BAD,
@@ -235,7 +236,7 @@ async def test_a_leader_reports_its_term_before_its_planned_departure(site, styl
 @at_site(state_check_interval=0)
 async def test_a_term_stays_closed_after_a_stop_with_a_backlog_and_a_kill(site, style):
     (node,) = await begin(site, 1)
-    prefixes = ["slow"] * 20 + ["bad"]
+    prefixes = ["slow"] * (FIRST_WINDOW - 1) + ["bad"]
     calls = [site.write(amount=5, prefix=each, caller=node.raft) for each in prefixes]
     writing = asyncio.gather(*calls)
     await asyncio.sleep(0.3)

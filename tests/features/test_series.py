@@ -73,7 +73,7 @@ async def test_many_callers_with_one_bad_entry_each(cluster):
     await asyncio.gather(*(client.read_index() for client in clients))
     async with calls.beside_another_caller():
         await asyncio.gather(*(calls.propose(client, ["bad"]) for client in clients))
-    assert calls.longest_stop < 3
+    assert calls.longest_stop < 4  # the log takes them in several windows
     assert calls.errors("bad").keys() == {ApplyFailed, EntryDiscarded}
     await calls.assert_exact()
 

@@ -51,6 +51,7 @@ NAMES = {
     "raftify*.Session: removed": "write `Raft` or `RaftServiceClient` instead of `Session`",
     "raftify.*.raise_feature_level: removed": "Delete the call of `raise_feature_level`",
     "raftify-cli member raise-feature-level: removed": "Delete the command `raise-feature-level`",
+    "raftify.core.Entry*decoded*: removed": "Keep such objects in your own table",
 }
 
 EDITS = [

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from raftify import RaftConfig
+from raftify.core.runs import singles
 from raftify.node.loop import pacing as catch_up
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.network import LinkConditions
@@ -33,7 +34,8 @@ async def leader_and_late(cluster: SimulatedCluster) -> tuple[SimulatedNode, Sim
     leader, late = await cluster.leader(), await follower(cluster)
     late.crash()
     await asyncio.sleep(3)
-    await leader.raft.propose_many([ENTRY] * 500)
+    for _ in range(100):
+        await leader.raft.propose_many([ENTRY] * 5)  # an append does not divide a run
     await asyncio.sleep(3)
     late.start()
     return leader, late
@@ -47,7 +49,8 @@ async def test_old_entries_are_not_read_at_once(cluster: SimulatedCluster) -> No
         await cluster.wait_applied(timeout=5)
     # The first append is repeated for each heartbeat response until it is acknowledged.
     counts = [
-        len({e.index for m in call.args[0] for e in m.entries}) for call in send.call_args_list
+        len({e.index for m in call.args[0] for e in singles(m.entries)})
+        for call in send.call_args_list
     ]
     assert sum(counts) >= 500
     assert max(counts) <= 20

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from raftify import Config, LmdbStorage, Raft
+from raftify.core.runs import singles
 from raftify.core.types import Entry
 from raftify.node.start.open_store import restore_backup
 from raftify.settings.peers import Address
@@ -34,7 +35,7 @@ pytestmark = pytest.mark.slow
 
 
 def entries_after(node: Node, index: int) -> list[Entry]:
-    return inside(node).storage.entries(index + 1, inside(node).applied + 1, None)
+    return singles(inside(node).storage.entries(index + 1, inside(node).applied + 1, None))
 
 
 @simulated(machine=Log)
