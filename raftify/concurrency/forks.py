@@ -1,4 +1,35 @@
-"""What a forked process may still use of raftify and of gRPC."""
+"""What a forked process may still use of raftify and of gRPC.
+
+A fork copies no threads, so a call that needs one would wait forever. This module lets such a call
+work, or raise an error that names the cause. `forbid_after_fork` does that for the objects of
+raftify, and `check_process` for gRPC.
+
+gRPC has two kinds of threads. Its C core has a pool of threads. gRPC's fork handlers start this
+pool again in the child, and close the inherited connections there. `grpc.aio` also has one Python
+thread for the whole process, the poller, which waits for events. Nothing starts the poller again,
+so all calls of `grpc.aio` in the child would hang.
+
+For example, gunicorn imports a module and then forks its workers. The module has created the
+exporter of OpenTelemetry, which uses gRPC's synchronous API, and has made a call with a client that
+it has closed again. Before the fork, this module frees the closed channel, which ends the poller.
+In the worker, the exporter and a new client both work. If the client is still open at the fork,
+`check_process` raises ConfigError in the worker.
+
+The environment variable GRPC_ENABLE_FORK_SUPPORT=0 turns gRPC's fork handlers off. raftify does not
+set it, because it applies to all users of gRPC in the process, and to each program that the process
+starts. So the handlers also run in a child that never uses gRPC; see `small_poller_stack`.
+
+Invariants:
+
+- `import raftify` registers the handlers, so this module does not import gRPC.
+- Each channel and server of raftify is created after `check_process`, inside `small_poller_stack`,
+  and is then passed to `record_opened`.
+- A fork waits or runs the garbage collector only after raftify's last channel was closed.
+- A child never frees an inherited channel or server of raftify.
+
+Upstream: https://github.com/grpc/grpc/issues/31885 tracks the forks of the C core. No report
+is known about the poller.
+"""
 
 from __future__ import annotations
 
@@ -17,19 +48,6 @@ from weakref import WeakKeyDictionary, WeakSet
 from raftify.concurrency.greenlets import native, uses_gevent
 from raftify.errors import ConfigError
 
-# ==================================================================================================
-"""Makes objects raise an error in a forked process, because their threads are not copied to it.
-
-Example: a web server starts a node and then forks its workers. A worker has a copy of the node, but
-not its threads, so a call of the node would wait forever.
-
-`forbid_after_fork` registers an object with an error. After each fork, a handler in the child
-replaces the class of the object by a subclass that raises this error at each access to an
-attribute. So the methods need no check, and the parent process is not affected. The child never
-frees these objects, because freeing one could wait for a thread, too.
-"""
-
-
 #: The second half of the message of such an error: the cause and the remedy.
 FORK_HINT: Final = (
     "this process was forked from the one that uses it, and has none of its threads. Start child "
@@ -41,9 +59,43 @@ FORK_HINT: Final = (
 #: By object: the exception that each use of it raises in a forked process.
 _errors: Final[WeakKeyDictionary[object, Exception]] = WeakKeyDictionary()
 
+#: The function of grpcio that the poller runs. It is a private name.
+POLLER_FUNCTION: Final = "_poll_wrapper"
+#: The name of the core's thread that ends at the start of gRPC's shutdown, as Linux shortens it.
+_TIMER_THREAD: Final = b"grpc_global_tim"
+#: The names of the threads of gRPC's core begin with one of these.
+_CORE_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
+#: This is less than the stack of other threads, which is usually 8 MiB, and at least 2 MiB.
+_POLLER_STACK_BYTES: Final = 1 << 20
+#: Seconds between the checks for the end of the core's threads, about two in total.
+_SHUTDOWN_DELAYS: Final = tuple(0.001 * 2**step for step in range(11))
+
+_LACKS_POLLER: Final = (
+    "this process was forked while other code had a channel or server of `grpc.aio`, whose thread "
+    "a fork does not copy. Create that object after the fork, or start child processes with the "
+    "method `spawn` of multiprocessing"
+)
+_LACKS_CORE_THREADS: Final = (
+    "this process was forked while other code used gRPC, and gRPC's support for forks is off. Set "
+    "the environment variable GRPC_ENABLE_FORK_SUPPORT=1 before the program starts, or let that "
+    "code create its channel after the fork"
+)
+
+
+# -- the objects of raftify --------------------------------------------------------------------
+
 
 def forbid_after_fork(item: object, error: Exception) -> None:
-    """Let each use of `item` raise `error` in all processes that are forked from this one."""
+    """Let each use of `item` raise `error` in all processes that are forked from this one.
+
+    Example: a web server starts a node and then forks its workers. A worker has a copy of the node,
+    but not its threads, so a call of the node would wait forever.
+
+    After each fork, a handler in the child
+    replaces the class of the object by a subclass that raises this error at each access to an
+    attribute. So the methods need no check, and the parent process is not affected. The child never
+    frees these objects, because freeing one could wait for a thread, too.
+    """
     _errors[item] = error
 
 
@@ -69,58 +121,56 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_replace_classes)
 
 
-# ==================================================================================================
-"""Lets a forked process use gRPC, or gives it an error that names the cause.
-
-A fork copies no threads, and gRPC has two kinds. Its C core has a pool of threads. gRPC's fork
-handlers start this pool again in the child, and close the inherited connections there. `grpc.aio`
-also has one Python thread for the whole process, the poller, which waits for events. Nothing starts
-the poller again, so all calls of `grpc.aio` in the child would hang.
-
-For example, gunicorn imports a module and then forks its workers. The module has created the
-exporter of OpenTelemetry, which uses gRPC's synchronous API, and has made a call with a client that
-it has closed again. Before the fork, this module frees the closed channel, which ends the poller.
-In the worker, the exporter and a new client both work. If the client is still open at the fork,
-`check_process` raises ConfigError in the worker.
-
-The environment variable GRPC_ENABLE_FORK_SUPPORT=0 turns gRPC's fork handlers off. raftify does not
-set it, because it applies to all users of gRPC in the process, and to each program that the process
-starts. So the handlers also run in a child that never uses gRPC; see `small_poller_stack`.
-
-Invariants:
-
-- `import raftify` registers the handlers, so this module does not import gRPC.
-- Each channel and server of raftify is created after `check_process`, inside `small_poller_stack`,
-  and is then passed to `record_opened`.
-- A fork waits or runs the garbage collector only after raftify's last channel was closed.
-- A child never frees an inherited channel or server of raftify.
-
-Upstream: https://github.com/grpc/grpc/issues/31885 tracks the forks of the C core. No report
-is known about the poller.
-"""
+# -- gRPC --------------------------------------------------------------------------------------
 
 
-#: The function of grpcio that the poller runs. It is a private name.
-POLLER_FUNCTION: Final = "_poll_wrapper"
-#: The name of the core's thread that ends at the start of gRPC's shutdown, as Linux shortens it.
-_TIMER_THREAD: Final = b"grpc_global_tim"
-#: The names of the threads of gRPC's core begin with one of these.
-_CORE_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
-#: This is less than the stack of other threads, which is usually 8 MiB, and at least 2 MiB.
-_POLLER_STACK_BYTES: Final = 1 << 20
-#: Seconds between the checks for the end of the core's threads, about two in total.
-_SHUTDOWN_DELAYS: Final = tuple(0.001 * 2**step for step in range(11))
+def check_process() -> None:
+    """Check that gRPC works in this process. Call it before a channel or server is created.
 
-_LACKS_POLLER: Final = (
-    "this process was forked while other code had a channel or server of `grpc.aio`, whose thread "
-    "a fork does not copy. Create that object after the fork, or start child processes with the "
-    "method `spawn` of multiprocessing"
-)
-_LACKS_CORE_THREADS: Final = (
-    "this process was forked while other code used gRPC, and gRPC's support for forks is off. Set "
-    "the environment variable GRPC_ENABLE_FORK_SUPPORT=1 before the program starts, or let that "
-    "code create its channel after the fork"
-)
+    If gRPC's support for forks is off, the first call in a child can take two seconds.
+
+    Raises:
+        ConfigError: the process was forked, and lacks threads of gRPC. All calls would hang.
+    """
+    if problem := _PROCESS.problem():
+        raise ConfigError(f"gRPC is not available: {problem}")
+
+
+def record_opened(item: object) -> None:
+    """Record a new channel or server."""
+    _PROCESS.in_use.add(item)
+    _PROCESS.was_used = True
+
+
+def record_closed(channel: object) -> None:
+    """Record that the next fork can free `channel`."""
+    _PROCESS.closed.add(channel)
+
+
+@contextmanager
+def small_poller_stack() -> Iterator[None]:
+    """Give the poller a small stack if it starts in this block. Otherwise, child processes crash.
+
+    gRPC keeps a pointer into the stack of the waiting poller. In a child, glibc gives the stacks of
+    the missing threads to new threads, such as those that gRPC's fork handlers start. When these
+    threads close the inherited connections, they follow the pointer, and find other data. With
+    grpcio 1.86, this ends a quarter of all children, also those of `subprocess.run(user=...)`.
+    glibc does not reuse a stack that is too small, so the pointer then remains valid.
+
+    Python has only one setting for the stacks of all new threads. It is changed only for the first
+    channel or server, and has its old value again after the block.
+    """
+    if sys.platform != "linux" or _PROCESS.in_use:
+        yield
+        return
+    set_stack_size = native("stack_size") if uses_gevent() else threading.stack_size
+    previous = set_stack_size(_POLLER_STACK_BYTES)
+    try:
+        yield
+    finally:
+        # With the same value, another thread may be in this block. That thread restores the value.
+        if previous != _POLLER_STACK_BYTES:
+            set_stack_size(previous)
 
 
 class _Process:
@@ -243,52 +293,3 @@ def _has_native_threads() -> bool:
 _PROCESS: Final = _Process()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_PROCESS.before_fork, after_in_child=_PROCESS.after_fork_in_child)
-
-
-def check_process() -> None:
-    """Check that gRPC works in this process. Call it before a channel or server is created.
-
-    If gRPC's support for forks is off, the first call in a child can take two seconds.
-
-    Raises:
-        ConfigError: the process was forked, and lacks threads of gRPC. All calls would hang.
-    """
-    if problem := _PROCESS.problem():
-        raise ConfigError(f"gRPC is not available: {problem}")
-
-
-def record_opened(item: object) -> None:
-    """Record a new channel or server."""
-    _PROCESS.in_use.add(item)
-    _PROCESS.was_used = True
-
-
-def record_closed(channel: object) -> None:
-    """Record that the next fork can free `channel`."""
-    _PROCESS.closed.add(channel)
-
-
-@contextmanager
-def small_poller_stack() -> Iterator[None]:
-    """Give the poller a small stack if it starts in this block. Otherwise, child processes crash.
-
-    gRPC keeps a pointer into the stack of the waiting poller. In a child, glibc gives the stacks of
-    the missing threads to new threads, such as those that gRPC's fork handlers start. When these
-    threads close the inherited connections, they follow the pointer, and find other data. With
-    grpcio 1.86, this ends a quarter of all children, also those of `subprocess.run(user=...)`.
-    glibc does not reuse a stack that is too small, so the pointer then remains valid.
-
-    Python has only one setting for the stacks of all new threads. It is changed only for the first
-    channel or server, and has its old value again after the block.
-    """
-    if sys.platform != "linux" or _PROCESS.in_use:
-        yield
-        return
-    set_stack_size = native("stack_size") if uses_gevent() else threading.stack_size
-    previous = set_stack_size(_POLLER_STACK_BYTES)
-    try:
-        yield
-    finally:
-        # With the same value, another thread may be in this block. That thread restores the value.
-        if previous != _POLLER_STACK_BYTES:
-            set_stack_size(previous)

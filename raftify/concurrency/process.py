@@ -1,32 +1,8 @@
-"""The process around a node: its signals, children and stacks."""
+"""The process around a node: how it ends, and what its threads and tasks are doing.
 
-from __future__ import annotations
-
-import _thread
-import asyncio
-import ctypes
-import importlib
-import importlib.util
-import logging
-import os
-import signal
-import sys
-import threading
-import time
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from dataclasses import dataclass
-from functools import reduce
-from itertools import islice
-from traceback import walk_stack
-from types import FrameType, ModuleType
-from typing import Any, Final, NoReturn, TypedDict, cast
-
-from raftify.errors import ConfigError, StorageLocked
-
-# ==================================================================================================
-"""Stops the nodes of a process cleanly at a SIGTERM for which the program has no handler.
+`run_node` stops the nodes cleanly at a SIGTERM for which the program has no handler.
+`run_in_background` ends a web server whose node has failed. `format_stacks` describes the process
+for a bug report.
 
 By default, SIGTERM ends Python at once, so each stop by systemd or Docker would be a crash. A
 leader would not transfer its leadership, and the next release would apply the old entries again.
@@ -51,6 +27,27 @@ A framework such as uvicorn saves this handler, installs its own, and later rest
 raises SIGTERM again. The nodes then stop after the server. Without nodes, the process ends at once.
 """
 
+from __future__ import annotations
+
+import _thread
+import asyncio
+import ctypes
+import logging
+import os
+import signal
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from dataclasses import dataclass
+from itertools import islice
+from traceback import walk_stack
+from types import FrameType
+from typing import Final, NoReturn
+
+from raftify.errors import StorageLocked
 
 # Unlike the module `signal`, these two functions of Python's C API know the handlers of C code,
 # and work in each thread. None is the default action.
@@ -60,6 +57,15 @@ _get_action: Final = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(
 _set_action: Final = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int, ctypes.c_void_p)(
     ("PyOS_setsig", ctypes.pythonapi)
 )
+
+#: Limits for the time and the size of a report: the frames of one stack, the tasks that are
+#: examined, and the characters of the result.
+_MAX_FRAMES: Final = 50
+_MAX_TASKS: Final = 10_000
+_MAX_CHARACTERS: Final = 200_000
+
+
+# -- signals -----------------------------------------------------------------------------------
 
 
 @dataclass(eq=False)
@@ -200,22 +206,21 @@ if hasattr(os, "register_at_fork"):
     )
 
 
-# ==================================================================================================
-"""Runs a node for the lifetime of a web application, and handles the signals of a process.
+def handle_signal(number: int, callback: Callable[[], object]) -> None:
+    """Replace the handler of a signal by a call on the running loop. Call it in the main task.
 
-A node that fails cancels the `async with` block that has entered it. In the *lifespan* of an ASGI
-application, the code that runs around its whole life, that would end only the lifespan, and the
-server would continue. Most programs should exit instead, so that a service manager restarts them.
+    It is for programs that own their process.
+    """
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    if sys.platform == "win32":  # its event loops have no `add_signal_handler`
+        assert task is not None
+        previous = signal.signal(number, lambda *_: loop.call_soon_threadsafe(callback))
+        task.add_done_callback(lambda _: signal.signal(number, previous))
+    else:
+        loop.add_signal_handler(number, callback)
 
-So `run_in_background` enters the node in a separate task, and stops it when the lifespan ends. An
-error of the start reaches the caller. A later failure, also one during the stop, is logged and does
-not reach the caller. The process then ends at once with status 1, without cleanup.
 
-A web server can run the application in several workers, but only one process can open the directory
-of a node. `in_several_workers` adds the remedy to the error of the others.
-
-`handle_signal` replaces the handler of a signal, for programs that own their process.
-"""
+# -- web servers -------------------------------------------------------------------------------
 
 
 @asynccontextmanager
@@ -223,6 +228,14 @@ async def run_in_background(node: AbstractAsyncContextManager[object]) -> AsyncI
     """Enter `node` in a separate task, so that its failure does not cancel the caller's block.
 
     The block begins when the node has started. The node stops when the block ends.
+
+    A node that fails cancels the `async with` block that has entered it. In the *lifespan* of an
+    ASGI application, the code that runs around its whole life, that would end only the lifespan,
+    and the server would continue. Most programs should exit instead, so that a service manager
+    restarts them.
+
+    An error of the start reaches the caller. A later failure, also one during the stop, is logged
+    and does not reach the caller. The process then ends at once with status 1, without cleanup.
     """
     started = asyncio.get_running_loop().create_future()
 
@@ -252,6 +265,8 @@ def in_several_workers(error: StorageLocked) -> StorageLocked:
     """Return `error` with advice for a program that starts its node in each of its workers.
 
     A process cannot know whether it is such a worker, so the message has both remedies.
+
+    Only one process can open the directory of a node, so the other workers get this error.
     """
     return StorageLocked(
         f"{error}. But do neither if both processes are workers of a web server or of a task "
@@ -271,105 +286,7 @@ def _exit_process() -> NoReturn:
         os._exit(1)
 
 
-def handle_signal(number: int, callback: Callable[[], object]) -> None:
-    """Replace the handler of a signal by a call on the running loop. Call it in the main task."""
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
-    if sys.platform == "win32":  # its event loops have no `add_signal_handler`
-        assert task is not None
-        previous = signal.signal(number, lambda *_: loop.call_soon_threadsafe(callback))
-        task.add_done_callback(lambda _: signal.signal(number, previous))
-    else:
-        loop.add_signal_handler(number, callback)
-
-
-# ==================================================================================================
-"""Imports a class of the program in a child process.
-
-The conformance suites run some tests in child processes. This module starts no process.
-`subprocess_environment` returns their environment, with the parent's `sys.path`.
-
-The parent creates a `ClassReference` and sends it as JSON. The child passes it to `load_class`,
-which takes over the parent's `sys.path` and `sys.argv`, and imports the module.
-
-A class in the main script is refused, because its import could run the whole program again.
-"""
-
-
-class ClassReference(TypedDict):
-    """Identifies a class in another process. Can be encoded as JSON.
-
-    `path` and `argv` are those of the process that created it. `name` is the qualified name.
-    """
-
-    path: list[str]
-    argv: list[str]
-    module: str
-    file: str
-    name: str
-
-
-def class_reference(cls: Callable[..., object]) -> ClassReference:
-    """Return a reference to a class or function. Raise ConfigError if it cannot be imported."""
-    file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
-    has_module = cls.__module__ != "__main__" and file and not file.startswith("<")
-    if "<" in cls.__qualname__ or not has_module:
-        raise ConfigError(
-            f"another process must import {cls.__qualname__}: define it at the top level of a "
-            "module, not in a function, the main script or an interactive session"
-        )
-    return {
-        "path": [str(entry) for entry in sys.path],
-        "argv": list(sys.argv),
-        "module": cls.__module__,
-        "file": file,
-        "name": cls.__qualname__,
-    }
-
-
-def load_class(reference: ClassReference) -> type[Any]:
-    """Import and return the class. This replaces `sys.path` and `sys.argv`."""
-    sys.path[:], sys.argv[:] = reference["path"], reference["argv"]
-    module: object = _import(reference["module"], reference["file"])
-    return cast("type[Any]", reduce(getattr, reference["name"].split("."), module))
-
-
-def subprocess_environment(**variables: str) -> dict[str, str]:
-    """Return environment variables for a subprocess that imports from the current `sys.path`."""
-    path = os.pathsep.join(entry or os.curdir for entry in sys.path)
-    return {**os.environ, "PYTHONPATH": path, **variables}
-
-
-def _import(name: str, file: str) -> ModuleType:
-    """Import the module `name`, or load it from `file` if it cannot be found.
-
-    pytest can import a test file under a name that is not reachable through `sys.path`.
-    """
-    try:
-        return importlib.import_module(name)
-    except ModuleNotFoundError:
-        spec = importlib.util.spec_from_file_location(name, file)
-        if spec is None or spec.loader is None:
-            raise
-        module = importlib.util.module_from_spec(spec)
-        sys.modules[name] = module
-        spec.loader.exec_module(module)
-        return module
-
-
-# ==================================================================================================
-"""The stacks of the threads and tasks of this process, for bug reports.
-
-`format_stacks` returns one text of limited size, with all threads and the tasks of the calling
-thread's event loop. Tasks with equal stacks appear once. A frame has only its module, line and
-function, because variables could contain user data. `walk_coroutine` finds the frames of a task.
-"""
-
-
-#: Limits for the time and the size of a report: the frames of one stack, the tasks that are
-#: examined, and the characters of the result.
-_MAX_FRAMES: Final = 50
-_MAX_TASKS: Final = 10_000
-_MAX_CHARACTERS: Final = 200_000
+# -- stacks ------------------------------------------------------------------------------------
 
 
 def format_stacks() -> str:
@@ -377,6 +294,8 @@ def format_stacks() -> str:
 
     Tasks with equal stacks appear once, with their number. The text has no variables, source lines
     and task names, because they can contain user data.
+
+    The text has a limited size. A frame has only its module, its line and its function.
     """
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     parts = []

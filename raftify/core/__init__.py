@@ -5,33 +5,25 @@ repeat each run exactly. Disk, network and state machine belong to the driver: `
 your own ready loop (docs/state-machines/core.md). The exported names are those that a driver
 needs, with the errors of `RawNode.step` and of a `Storage`. The files, in the order of reading:
 
-    types.py               entries, messages, snapshots and configurations
+    types.py               entries, messages, snapshots, configurations, and `Storage`
     config.py              the options
-    raw_node.py            `RawNode`: the calls of a driver
+    raw_node.py            `RawNode`: the calls of a driver, and the status
     ready.py               `Ready`: the work of the driver, and its order
-    ready_queue.py         creates the Readies, and tracks those in flight
-    status.py              a copy of the state, for monitoring
 
-    raft_core.py           the state of one node: term, vote and role
-    validate.py            checks a received message
-    step.py                passes a message to the handler for its type and the node's role
+    raft_core.py           the state of one node: term, vote, role and pending reads
+    step.py                checks a message, and passes it to the handler for its type and the role
     election.py            pre-votes and votes
     follower.py            appends and heartbeats, as a follower receives them
     leader.py              proposals, check-quorum and leader transfers
     replication.py         sends entries, and advances the commit index
     snapshot.py            sends and installs snapshots
     read_index.py          linearizable reads
-    read_only.py           the reads that wait for a round of heartbeats
 
-    raft_log.py            the log: the stored and the unstable entries
-    unstable.py            the entries that the storage does not contain yet
-    storage.py             the interface through which the core reads the storage
+    raft_log.py            the log: the stored entries, and those that are not written yet
     runs.py                several proposals in one object, each with its own index
-    entry_size.py          the size of entries, for the limits in bytes
 
     quorum.py              majorities and joint majorities
-    progress.py            the leader's knowledge of one follower
-    tracker.py             the configuration, with the progress and the vote of each member
+    progress.py            the configuration, with the progress and the vote of each member
     confchange.py          computes the configuration after a change
     apply_conf_change.py   switches a node to that configuration
     confchange_codec.py    the bytes of a change in the log
@@ -46,7 +38,6 @@ from raftify.core.confchange_codec import (
 from raftify.core.config import RaftConfig, ReadOnlyOption
 from raftify.core.progress import ProgressState
 from raftify.core.raw_node import ProgressStatus, RawNode, SnapshotStatus, Status
-from raftify.core.read_only import ReadState
 from raftify.core.ready import LightReady, Ready
 from raftify.core.types import (
     NO_LIMIT,
@@ -62,6 +53,7 @@ from raftify.core.types import (
     Message,
     MessageType,
     RaftState,
+    ReadState,
     Role,
     Snapshot,
     SnapshotMetadata,

@@ -1,4 +1,7 @@
-"""RaftLog, a view of the log that combines the storage and the entries not written yet."""
+"""RaftLog, a view of the log that combines the storage and the entries not written yet.
+
+`Unstable` has the part of the log that the storage does not contain yet.
+"""
 
 from __future__ import annotations
 
@@ -441,10 +444,6 @@ class RaftLog:
     def applied_index_upper_bound(self) -> int:
         """Return the last index that may be applied: committed, and persisted on this node."""
         return min(self.committed, self.persisted + self.max_apply_unpersisted_log_limit)
-
-
-# ==================================================================================================
-"""Unstable, the part of the log that the storage does not contain yet."""
 
 
 class Unstable:

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 from raftify.core.config import ReadOnlyOption
 from raftify.core.raft_core import RaftCore
-from raftify.core.read_only import ReadState
-from raftify.core.types import INVALID_ID, Message, MessageType, Role
+from raftify.core.types import INVALID_ID, Message, MessageType, ReadState, Role
 from raftify.errors import Compacted
 
 

@@ -1,4 +1,7 @@
-"""Ready, the work that a RawNode gives to its driver, and the contract between the two."""
+"""Ready, the work that a RawNode gives to its driver, and the contract between the two.
+
+`ReadyQueue` creates the Readies of a RawNode, and tracks them until they are persisted.
+"""
 
 from __future__ import annotations
 
@@ -8,24 +11,13 @@ from operator import attrgetter
 from typing import Final
 
 from raftify.core.raft_core import RaftCore
-from raftify.core.read_only import ReadState
 from raftify.core.replication import on_persist_entries
-from raftify.core.types import Entry, HardState, Message, Role, Snapshot, SoftState
+from raftify.core.types import Entry, HardState, Message, ReadState, Role, Snapshot, SoftState
 from raftify.errors import InvariantViolation, LogTemporarilyUnavailable
 
-
-@dataclass(slots=True)
-class LightReady:
-    """Additional work that is available after a Ready was persisted, as in raft-rs.
-
-    Apply `committed_entries` in order, and send `messages` immediately. `commit_index` is the new
-    commit index, or None if it did not change. It may be persisted with the next write, without a
-    sync.
-    """
-
-    commit_index: int | None = None
-    committed_entries: list[Entry] = field(default_factory=list)
-    messages: list[Message] = field(default_factory=list)
+#: All Readies without a snapshot share it. A new one would need three objects.
+_NO_SNAPSHOT: Final = Snapshot()
+_ENTRY_TYPE: Final = attrgetter("entry_type")
 
 
 @dataclass(slots=True)
@@ -89,27 +81,18 @@ class Ready:
         return self.hs
 
 
-# ==================================================================================================
-"""ReadyQueue, which creates Readies and tracks them until they are persisted."""
-
-
-#: All Readies without a snapshot share it. A new one would need three objects.
-_NO_SNAPSHOT: Final = Snapshot()
-_ENTRY_TYPE: Final = attrgetter("entry_type")
-
-
 @dataclass(slots=True)
-class _WrittenRange:
-    """The log range that a Ready writes, stored until the Ready is persisted.
+class LightReady:
+    """Additional work that is available after a Ready was persisted, as in raft-rs.
 
-    `last_entry` is (index, term) of its last entry. 0 and None mean that it writes no entries or no
-    snapshot.
+    Apply `committed_entries` in order, and send `messages` immediately. `commit_index` is the new
+    commit index, or None if it did not change. It may be persisted with the next write, without a
+    sync.
     """
 
-    number: int
-    first_index: int = 0
-    last_entry: tuple[int, int] | None = None
-    snapshot_index: int = 0
+    commit_index: int | None = None
+    committed_entries: list[Entry] = field(default_factory=list)
+    messages: list[Message] = field(default_factory=list)
 
 
 class ReadyQueue:
@@ -338,3 +321,17 @@ class ReadyQueue:
             light.commit_index = committed
             self._prev_hs = HardState(self._prev_hs.term, self._prev_hs.vote, committed)
         return light
+
+
+@dataclass(slots=True)
+class _WrittenRange:
+    """The log range that a Ready writes, stored until the Ready is persisted.
+
+    `last_entry` is (index, term) of its last entry. 0 and None mean that it writes no entries or no
+    snapshot.
+    """
+
+    number: int
+    first_index: int = 0
+    last_entry: tuple[int, int] | None = None
+    snapshot_index: int = 0

@@ -1,4 +1,11 @@
-"""The tables that map role and message type to a handler."""
+"""The way of a received message into the core: its checks, and the tables of the handlers.
+
+`validate_message` runs before a message can change the term, the role or the log. A checksum
+detects damage during the transfer. These checks detect messages that no correct leader sends, which
+could otherwise stop this node or corrupt its log.
+
+`HANDLERS` then maps the role of the node and the type of the message to a function.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +24,11 @@ from raftify.core.runs import are_consecutive
 from raftify.core.snapshot import handle_snapshot_status
 from raftify.core.types import Message, MessageType, Role
 from raftify.errors import ConfChangeRejected, MalformedMessage
+
+_READS: Final = frozenset({MessageType.READ_INDEX, MessageType.READ_INDEX_RESP})
+#: One message can raise the term by at most this number. Elections never get that far, and without
+#: a limit one message could use up all 64-bit terms, so that no leader could be elected again.
+MAX_TERM_STEP: Final = 1 << 32
 
 _ALL_ROLES: Final[Mapping[MessageType, Handler]] = {
     MessageType.REQUEST_VOTE: election.handle_vote_request,
@@ -77,20 +89,6 @@ BY_ROLE: Final[Mapping[Role, Mapping[MessageType, Handler]]] = MappingProxyType(
 )
 
 HANDLERS: Final = HandlerTables(BY_ROLE, check_term)
-
-
-# ==================================================================================================
-"""Validation of received messages, before they can change the term, role or log.
-
-A checksum detects damage during the transfer. These checks detect messages that no correct leader
-sends, which could otherwise stop this node or corrupt its log.
-"""
-
-
-_READS: Final = frozenset({MessageType.READ_INDEX, MessageType.READ_INDEX_RESP})
-#: One message can raise the term by at most this number. Elections never get that far, and without
-#: a limit one message could use up all 64-bit terms, so that no leader could be elected again.
-MAX_TERM_STEP: Final = 1 << 32
 
 
 def validate_message(message: Message) -> None:

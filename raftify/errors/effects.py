@@ -1,4 +1,22 @@
-"""Keeps the meaning of an error on its way to the caller."""
+"""Keeps the meaning of an error on its way to the caller.
+
+**Its promise.** `Rejected`, `NodeStopped` and `TransportError` promise that a call had no effect.
+Each step raises them only for itself. Example: `leave` sends the removal, and the response is lost.
+The next attempt finds no leader. NoLeader is true for that attempt, but the node may have been
+removed by the first one. So after a step that may have had an effect, these classes reach the
+caller as OutcomeUnknown.
+
+**Its timeout.** A call with a timeout of 5 s can spend 2 s on finding the leader. The leader then
+gets 3 s, and its message "no response within 3 s" would name a number that the user has never set.
+
+So a message contains the words `IN_TIME` in place of the number, and the error has the number in a
+separate attribute. `str` joins them. Each enclosing call replaces the number with `name_timeout`,
+so the outermost call decides. Code that sends an error, or quotes it in another error, uses
+`without_timeout`, so that the number can still be replaced.
+
+**Its class.** `Rejection` carries an error in the place of the result of an entry. `ERROR_CLASSES`
+has the classes that keep their type on the way to another process.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +41,22 @@ from raftify.errors import (
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import IN_TIME, short_line
 
-# ==================================================================================================
-"""Keeps the meaning of `Rejected` and `NodeStopped` in calls that may have had an effect.
+E = TypeVar("E", bound=Exception)
 
-These two classes and `TransportError` promise that a call had no effect. Each step raises them only
-for itself. Example: `leave` sends the removal, and the response is lost. The next attempt finds no
-leader. NoLeader is true for that attempt, but the node may have been removed by the first one.
+#: A node ends a call a moment before the caller's deadline, and so does a member that forwards it.
+#: So a timeout within these seconds before the deadline has used all of the caller's time.
+_LAST_SECONDS: Final = 0.25
 
-Invariants:
+_KINDS: Final = (RejectEntry, ApplyFailed, EntryDiscarded, ResultLost)
+_ERRORS: Final = {kind.__name__: kind for kind in _KINDS}
 
-- After a step that may have had an effect, these classes reach the caller as OutcomeUnknown.
-"""
+#: The classes by their names. Another subclass is sent as its nearest base class in this table,
+#: because the receiver may not have it.
+ERROR_CLASSES: Final[dict[str, type[errors.RaftifyError]]] = {
+    name: kind
+    for name, kind in vars(errors).items()
+    if isinstance(kind, type) and issubclass(kind, errors.RaftifyError)
+}
 
 
 def interrupted_by(stop: NodeStopped) -> OutcomeUnknown:
@@ -73,26 +96,6 @@ class EarlierEffect:
             raise OutcomeUnknown(message) from error
 
 
-# ==================================================================================================
-"""Makes the message of a timeout name the timeout that the user has set.
-
-A call with a timeout of 5 s can spend 2 s on finding the leader. The leader then gets 3 s, and its
-message "no response within 3 s" would name a number that the user has never set.
-
-So a message contains the words `IN_TIME` in place of the number, and the error has the number in a
-separate attribute. `str` joins them. Each enclosing call replaces the number with `name_timeout`,
-so the outermost call decides. Code that sends an error, or quotes it in another error, uses
-`without_timeout`, so that the number can still be replaced.
-"""
-
-
-E = TypeVar("E", bound=Exception)
-
-#: A node ends a call a moment before the caller's deadline, and so does a member that forwards it.
-#: So a timeout within these seconds before the deadline has used all of the caller's time.
-_LAST_SECONDS: Final = 0.25
-
-
 def has_used_timeout(error: Exception, seconds_left: float) -> bool:
     """Return True if an attempt has ended at the caller's deadline, so it must be the last one.
 
@@ -130,14 +133,6 @@ def naming_timeout(timeout: float) -> Iterator[None]:
         raise
 
 
-# ==================================================================================================
-"""Rejection: an error in the place of the result of an entry."""
-
-
-_KINDS: Final = (RejectEntry, ApplyFailed, EntryDiscarded, ResultLost)
-_ERRORS: Final = {kind.__name__: kind for kind in _KINDS}
-
-
 class Rejection(bytes):
     """The result of an entry whose caller receives an exception, usually RejectEntry.
 
@@ -163,16 +158,3 @@ class Rejection(bytes):
 def outcome_of(result: bytes) -> bytes | RaftifyError:
     """Return what the caller of an entry with this result gets."""
     return result.error() if type(result) is Rejection else result
-
-
-# ==================================================================================================
-"""The exception classes that keep their type on the way to another process."""
-
-
-#: The classes by their names. Another subclass is sent as its nearest base class in this table,
-#: because the receiver may not have it.
-ERROR_CLASSES: Final[dict[str, type[errors.RaftifyError]]] = {
-    name: kind
-    for name, kind in vars(errors).items()
-    if isinstance(kind, type) and issubclass(kind, errors.RaftifyError)
-}

@@ -1,4 +1,8 @@
-"""Finds the place of an error in the user's code, and frees the frames of a handled error."""
+"""The tracebacks of the exceptions that a program raises.
+
+`place_of` finds the place of an error in the user's code, and `drop_tracebacks` frees the frames of
+a handled error. `program_block` lets an error leave a `with` block without a change.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,9 @@ _OWN_FOLDER: Final = f"{Path(__file__).parent.parent}{os.sep}"
 _STANDARD_LIBRARY: Final = (f"{sysconfig.get_path('stdlib')}{os.sep}", "<frozen ")
 #: Finds the top-level package in the path of an installed file.
 _INSTALLED: Final = re.compile(r"[/\\](?:site|dist)-packages[/\\]([^/\\]+)")
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 def place_of(error: BaseException) -> str:
@@ -74,22 +81,15 @@ def drop_tracebacks(error: BaseException | None) -> None:
         drop_tracebacks(error.__context__)
 
 
-# ==================================================================================================
-"""A `contextmanager` for blocks that an exception of the program can leave.
-
-`contextlib` assigns `__traceback__` to each exception that passes it. A frozen dataclass refuses
-that, so a frozen subclass of RejectEntry would turn into an error of that assignment.
-"""
-
-
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
 def program_block(
     function: Callable[P, Generator[T, None, None]],
 ) -> Callable[P, AbstractContextManager[T, None]]:
-    """Like `contextmanager`. The generator may replace an exception, but must not suppress it."""
+    """Like `contextmanager`. The generator may replace an exception, but must not suppress it.
+
+    Use it for each block that an exception of the program can leave. `contextlib` assigns
+    `__traceback__` to each exception that passes it. A frozen dataclass refuses that, so a frozen
+    subclass of RejectEntry would turn into an error of that assignment.
+    """
 
     @wraps(function)
     def create(*args: P.args, **kwargs: P.kwargs) -> _Block[T]:

@@ -1,13 +1,27 @@
-"""`Config`: all settings of a node. They are checked when the object is created.
+"""`Config`: all settings of a node, where they come from, and their checks.
 
-One ConfigError names all invalid settings, so that a user need not correct them one start at a
-time. Only the checks that compare settings with each other, and those of `raft_config`, wait until
-all other settings are valid. A setting of a wrong type is a part of that error, because it often
-comes from a file.
+The settings are checked when the object is created. One ConfigError names all invalid settings, so
+that a user need not correct them one start at a time. Only the checks that compare settings with
+each other, and those of `raft_config`, wait until all other settings are valid. A setting of a
+wrong type is a part of that error, because it often comes from a file.
 
 Two kinds of settings are changed when they are stored. A relative path becomes absolute, because
 the program may change its working directory later. A `secret` is parsed, and sets `tls` to a
 `SecretTls`, so that the transport handles a secret like certificates.
+
+Without a secret or client certificates, any program that reaches the port of a node can read, write
+and administer the cluster. So a node must not open such a port by accident (decision "One secret").
+A class that starts a node or a client passes its `secret` and `insecure` through three steps:
+
+1. `with_arguments` puts the arguments of the call into the `Config`.
+2. `with_environment` adds RAFTIFY_SECRET or RAFTIFY_SECRET_FILE, but only if the program has set no
+   secret, no certificates and no `insecure`. If it takes no secret from the environment, it reads
+   the variables of `tls` under the same condition, and RAFTIFY_INSECURE.
+3. For a node, `check_protected` checks the addresses. For example, a node without a secret or
+   certificates may use 127.0.0.1:7171. With 10.0.0.1:7171 it gets a ConfigError, or only a warning
+   if `insecure` is set. On loopback, `is_private` says whether it refuses other users.
+
+The first two functions never modify their argument, and no function asks a name server.
 
 The list of settings in the manual is generated from the docstring of `Config`.
 """
@@ -82,6 +96,41 @@ _SECRET_KEYS: Final = ("secret", "secret_file")
 #: The limit of each numeric setting: the largest signed number with 64 bits.
 _MAX: Final = (1 << 63) - 1
 _ERROR_PREFIX: Final = "invalid configuration: "
+
+_PREFIX: Final = "RAFTIFY_"
+#: Variables of clients and of `raftify-cli`. They are not settings, but are no error in the
+#: environment of a node.
+ADDRESS_VARIABLE: Final = "RAFTIFY_ADDRESS"
+PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
+_NO_SETTINGS: Final = (ADDRESS_VARIABLE, PROFILE_VARIABLE)
+#: A setting that nodes and clients also read without `Config.load`.
+CLUSTER_ID_VARIABLE: Final = "RAFTIFY_CLUSTER_ID"
+#: Separates a table from its setting in a variable name: RAFTIFY_RAFT_CONFIG__ELECTION_TICK.
+_TABLE_SEPARATOR: Final = "__"
+#: For a Service named "raftify-metrics", Kubernetes sets RAFTIFY_METRICS_SERVICE_HOST and other
+#: variables in every container. The pattern matches the part after the name of the Service.
+_SERVICE_HOST: Final = "SERVICE_HOST"
+_KUBERNETES_SERVICE: Final = re.compile(
+    r"SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?"
+)
+_TRUE: Final = frozenset({"1", "true", "yes", "on"})
+_FALSE: Final = frozenset({"0", "false", "no", "off"})
+_PEER_KEYS: Final = ("node_id", "address", "role", "metadata")
+_TYPE_NAMES: Final = {
+    int: "a whole number",
+    float: "a number",
+    bool: "true or false",
+    str: "a string",
+}
+
+SECRET_VARIABLES: Final = ("RAFTIFY_SECRET", "RAFTIFY_SECRET_FILE")
+INSECURE_VARIABLE: Final = "RAFTIFY_INSECURE"
+_TLS_PREFIX: Final = "RAFTIFY_TLS__"
+
+_ADVICE: Final = (
+    "Run `raftify-cli secret --output raftify.secret` once, copy the file to each node and client, "
+    "and run `export RAFTIFY_SECRET_FILE=raftify.secret` there, or pass secret= or --secret-file"
+)
 
 
 @dataclass(kw_only=True)
@@ -487,44 +536,108 @@ def _hints() -> dict[str, object]:
     return {setting.name: hints[setting.name] for setting in fields(Config)}
 
 
-# ==================================================================================================
-"""Settings from TOML files and environment variables, for `Config.load`.
-
-Both sources become nested tables, which are merged and then converted to the types of the dataclass
-fields. For example, RAFTIFY_RAFT_CONFIG__ELECTION_TICK=20 becomes `{"raft_config":
-{"election_tick": "20"}}`. That value replaces the one from the file, and `convert_table` turns it
-into the number 20, because the field has the type `int`.
-
-An unknown setting is an error, so that a typing error is noticed. `convert_table` collects all
-problems, so that one run of the program shows all of them.
-"""
+# -- the protection of a node or client --------------------------------------------------------
 
 
-_PREFIX: Final = "RAFTIFY_"
-#: Variables of clients and of `raftify-cli`. They are not settings, but are no error in the
-#: environment of a node.
-ADDRESS_VARIABLE: Final = "RAFTIFY_ADDRESS"
-PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
-_NO_SETTINGS: Final = (ADDRESS_VARIABLE, PROFILE_VARIABLE)
-#: A setting that nodes and clients also read without `Config.load`.
-CLUSTER_ID_VARIABLE: Final = "RAFTIFY_CLUSTER_ID"
-#: Separates a table from its setting in a variable name: RAFTIFY_RAFT_CONFIG__ELECTION_TICK.
-_TABLE_SEPARATOR: Final = "__"
-#: For a Service named "raftify-metrics", Kubernetes sets RAFTIFY_METRICS_SERVICE_HOST and other
-#: variables in every container. The pattern matches the part after the name of the Service.
-_SERVICE_HOST: Final = "SERVICE_HOST"
-_KUBERNETES_SERVICE: Final = re.compile(
-    r"SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?"
-)
-_TRUE: Final = frozenset({"1", "true", "yes", "on"})
-_FALSE: Final = frozenset({"0", "false", "no", "off"})
-_PEER_KEYS: Final = ("node_id", "address", "role", "metadata")
-_TYPE_NAMES: Final = {
-    int: "a whole number",
-    float: "a number",
-    bool: "true or false",
-    str: "a string",
-}
+def with_arguments(
+    config: Config | None, secret: Secrets | None = None, *, insecure: bool = False
+) -> Config:
+    """Return `config`, or a copy with the arguments `secret` and `insecure` of a call.
+
+    None stands for the default settings. This function reads no environment variable.
+
+    Raises:
+        ConfigError: an argument is invalid, or `secret` is combined with `Config.tls`.
+    """
+    config = Config() if config is None else config
+    if not isinstance(config, Config):
+        raise TypeError(f"config must be a Config, not {type(config).__name__}")
+    if check_bool("insecure", insecure):
+        config = replace(config, insecure=True)
+    # The program may have assigned `config.secret` after the constructor ran. `replace` runs the
+    # constructor again, which derives `tls` from the current secret.
+    secret = config.secret if secret is None else parse_secrets(secret)
+    return config if secret is None else replace(config, secret=secret)
+
+
+def with_environment(config: Config) -> Config:
+    """Return `config`, or a copy with the secret, `tls` or `insecure` from the environment.
+
+    The settings of the program take precedence: with `secret`, `tls` or `insecure`, the secret and
+    the certificates of the environment are not used. A simulation does not call this function, so
+    the variables do not affect it.
+
+    Raises:
+        ConfigError: a variable is invalid.
+    """
+    config = with_arguments(config)
+    if config.insecure:
+        return config
+    if config.tls is None and (secrets := secrets_of_environment()):
+        return replace(config, secret=secrets)
+    tls = {name: read_variable(name) for name in os.environ if name.startswith(_TLS_PREFIX)}
+    if config.tls is None and any(tls.values()):
+        config = replace(config, tls=Config.load(environment=tls).tls)
+    if parse_text(bool, read_variable(INSECURE_VARIABLE) or "0", INSECURE_VARIABLE):
+        return replace(config, insecure=True)
+    return config
+
+
+def secrets_of_environment() -> tuple[Secret, ...] | None:
+    """Return the secrets that the variables name, if any. Raises ConfigError if one is invalid."""
+    secret, file = (Secret(read_variable(name)) for name in SECRET_VARIABLES)
+    return choose_secrets(secret, str(file), SECRET_VARIABLES)
+
+
+def security_of(config: Config, addresses: Iterable[str]) -> str:
+    """Return what protects a node at `addresses`: "secret", "tls", "loopback" or "insecure"."""
+    if config.tls is not None and config.tls.require_client_cert:
+        return "secret" if isinstance(config.tls, SecretTls) else "tls"
+    return "loopback" if all(is_loopback(Address(each).host) for each in addresses) else "insecure"
+
+
+def check_protected(config: Config, addresses: Iterable[str]) -> str:
+    """Check that a node may use `addresses`.
+
+    Returns the text of a warning if only `insecure` allows an address, and otherwise "".
+
+    Raises:
+        ConfigError: callers from other machines would need neither a secret nor a certificate.
+    """
+    exposed = next((each for each in addresses if security_of(config, [each]) == "insecure"), None)
+    if exposed is None:
+        return ""
+    cause = "without a secret" if config.tls is None else "with require_client_cert off"
+    risk = f"{cause}, anyone who reaches {exposed} can read, write and administer the cluster"
+    if config.insecure:
+        return f"insecure: {risk}. See docs/operations/security.md"
+    advice = _ADVICE if config.tls is None else "Turn require_client_cert on"
+    raise ConfigError(
+        f"the node does not start: {risk}. {advice}. If you trust the whole network, pass "
+        f"insecure=True or --insecure, or run `export {INSECURE_VARIABLE}=1`. See "
+        "docs/operations/security.md"
+    )
+
+
+def is_private(config: Config) -> bool:
+    """Return True if a node serves only its own user and root, because callers prove nothing."""
+    needs_proof = config.tls is not None and config.tls.require_client_cert
+    return sys.platform == "linux" and not needs_proof and not config.insecure
+
+
+def is_loopback(host: str) -> bool:
+    """Return True for a loopback address and for `localhost`.
+
+    Other host names do not count, because the address of a name can change.
+    """
+    try:
+        address = ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return host.lower().removesuffix(".") == "localhost"
+    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+
+
+# -- files and environment variables -----------------------------------------------------------
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:
@@ -548,6 +661,11 @@ def read_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     """Return the variables that start with RAFTIFY_, as nested tables of strings.
 
     White space around a value is removed. A shell leaves "\\r" there if its file has CRLF.
+
+    `Config.load` merges them with the tables of its file, and converts the result to the types of
+    the dataclass fields. For example, RAFTIFY_RAFT_CONFIG__ELECTION_TICK=20 becomes
+    `{"raft_config": {"election_tick": "20"}}`. That value replaces the one from the file, and
+    `convert_table` turns it into the number 20, because the field has the type `int`.
 
     Raises:
         ConfigError: `environment` is invalid, or a setting is both a value and a table.
@@ -606,6 +724,8 @@ def convert_table(kind: type, table: Mapping[str, Any], problems: list[str]) -> 
     """Return `table` as constructor arguments of the dataclass `kind`.
 
     Invalid settings are left out, and their descriptions are added to `problems`.
+
+    An unknown setting is a problem, too, so that a typing error is noticed.
     """
     settings: dict[str, Field[Any]] = {field.name: field for field in fields(kind) if field.init}
     types = get_type_hints(kind)
@@ -729,131 +849,3 @@ def _parse_role(text: str) -> InitialRole:
     except ValueError:
         roles = ", ".join(InitialRole)
         raise ConfigError(f"the role of a peer must be one of {roles}, not {text!r}") from None
-
-
-# ==================================================================================================
-"""Decides how a node or client is protected, and refuses an open port outside loopback.
-
-Without a secret or client certificates, any program that reaches the port of a node can read, write
-and administer the cluster. So a node must not open such a port by accident (decision "One secret").
-
-A class that starts a node or a client passes its `secret` and `insecure` through three steps:
-
-1. `with_arguments` puts the arguments of the call into the `Config`.
-2. `with_environment` adds RAFTIFY_SECRET or RAFTIFY_SECRET_FILE, but only if the program has set no
-   secret, no certificates and no `insecure`. If it takes no secret from the environment, it reads
-   the variables of `tls` under the same condition, and RAFTIFY_INSECURE.
-3. For a node, `check_protected` checks the addresses. For example, a node without a secret or
-   certificates may use 127.0.0.1:7171. With 10.0.0.1:7171 it gets a ConfigError, or only a warning
-   if `insecure` is set. On loopback, `is_private` says whether it refuses other users.
-
-The first two functions never modify their argument, and no function asks a name server.
-"""
-
-
-SECRET_VARIABLES: Final = ("RAFTIFY_SECRET", "RAFTIFY_SECRET_FILE")
-INSECURE_VARIABLE: Final = "RAFTIFY_INSECURE"
-_TLS_PREFIX: Final = "RAFTIFY_TLS__"
-
-_ADVICE: Final = (
-    "Run `raftify-cli secret --output raftify.secret` once, copy the file to each node and client, "
-    "and run `export RAFTIFY_SECRET_FILE=raftify.secret` there, or pass secret= or --secret-file"
-)
-
-
-def with_arguments(
-    config: Config | None, secret: Secrets | None = None, *, insecure: bool = False
-) -> Config:
-    """Return `config`, or a copy with the arguments `secret` and `insecure` of a call.
-
-    None stands for the default settings. This function reads no environment variable.
-
-    Raises:
-        ConfigError: an argument is invalid, or `secret` is combined with `Config.tls`.
-    """
-    config = Config() if config is None else config
-    if not isinstance(config, Config):
-        raise TypeError(f"config must be a Config, not {type(config).__name__}")
-    if check_bool("insecure", insecure):
-        config = replace(config, insecure=True)
-    # The program may have assigned `config.secret` after the constructor ran. `replace` runs the
-    # constructor again, which derives `tls` from the current secret.
-    secret = config.secret if secret is None else parse_secrets(secret)
-    return config if secret is None else replace(config, secret=secret)
-
-
-def with_environment(config: Config) -> Config:
-    """Return `config`, or a copy with the secret, `tls` or `insecure` from the environment.
-
-    The settings of the program take precedence: with `secret`, `tls` or `insecure`, the secret and
-    the certificates of the environment are not used. A simulation does not call this function, so
-    the variables do not affect it.
-
-    Raises:
-        ConfigError: a variable is invalid.
-    """
-    config = with_arguments(config)
-    if config.insecure:
-        return config
-    if config.tls is None and (secrets := secrets_of_environment()):
-        return replace(config, secret=secrets)
-    tls = {name: read_variable(name) for name in os.environ if name.startswith(_TLS_PREFIX)}
-    if config.tls is None and any(tls.values()):
-        config = replace(config, tls=Config.load(environment=tls).tls)
-    if parse_text(bool, read_variable(INSECURE_VARIABLE) or "0", INSECURE_VARIABLE):
-        return replace(config, insecure=True)
-    return config
-
-
-def secrets_of_environment() -> tuple[Secret, ...] | None:
-    """Return the secrets that the variables name, if any. Raises ConfigError if one is invalid."""
-    secret, file = (Secret(read_variable(name)) for name in SECRET_VARIABLES)
-    return choose_secrets(secret, str(file), SECRET_VARIABLES)
-
-
-def security_of(config: Config, addresses: Iterable[str]) -> str:
-    """Return what protects a node at `addresses`: "secret", "tls", "loopback" or "insecure"."""
-    if config.tls is not None and config.tls.require_client_cert:
-        return "secret" if isinstance(config.tls, SecretTls) else "tls"
-    return "loopback" if all(is_loopback(Address(each).host) for each in addresses) else "insecure"
-
-
-def check_protected(config: Config, addresses: Iterable[str]) -> str:
-    """Check that a node may use `addresses`.
-
-    Returns the text of a warning if only `insecure` allows an address, and otherwise "".
-
-    Raises:
-        ConfigError: callers from other machines would need neither a secret nor a certificate.
-    """
-    exposed = next((each for each in addresses if security_of(config, [each]) == "insecure"), None)
-    if exposed is None:
-        return ""
-    cause = "without a secret" if config.tls is None else "with require_client_cert off"
-    risk = f"{cause}, anyone who reaches {exposed} can read, write and administer the cluster"
-    if config.insecure:
-        return f"insecure: {risk}. See docs/operations/security.md"
-    advice = _ADVICE if config.tls is None else "Turn require_client_cert on"
-    raise ConfigError(
-        f"the node does not start: {risk}. {advice}. If you trust the whole network, pass "
-        f"insecure=True or --insecure, or run `export {INSECURE_VARIABLE}=1`. See "
-        "docs/operations/security.md"
-    )
-
-
-def is_private(config: Config) -> bool:
-    """Return True if a node serves only its own user and root, because callers prove nothing."""
-    needs_proof = config.tls is not None and config.tls.require_client_cert
-    return sys.platform == "linux" and not needs_proof and not config.insecure
-
-
-def is_loopback(host: str) -> bool:
-    """Return True for a loopback address and for `localhost`.
-
-    Other host names do not count, because the address of a name can change.
-    """
-    try:
-        address = ipaddress.ip_address(host.strip("[]"))
-    except ValueError:
-        return host.lower().removesuffix(".") == "localhost"
-    return (getattr(address, "ipv4_mapped", None) or address).is_loopback

@@ -1,4 +1,32 @@
-"""The members of a cluster, their ids and their addresses."""
+"""The members of a cluster, their ids and their addresses.
+
+A `Peer` is one member, and an `Address` its checked `host:port`. `Peers` has the members that a
+user names, and `Membership` those that the cluster has agreed on. In a `ClusterJoinTicket`, a
+`ClusterView` or a `DiscoveryAnswer`, a node describes its cluster to another program.
+
+A member has three identities, because disks and addresses change independently:
+
+- The *node id* is its identity in Raft. It belongs to one disk.
+- The *store id* is a random secret on that disk. Outsiders see at most its `fingerprint`, a hash.
+- The *machine name* survives a lost disk. By default it is the address.
+
+A running node gets a new `Membership` from an applied log entry or from a snapshot. The methods of
+that class only compute the new value. `node/members/checks.py` decides whether a change is allowed.
+
+Example: the machine "beta" is node 2, and loses its disk. It reserves id 4 for its new store, and
+joins. Node 2 is removed. Because another member has its machine name, id 2 stays reserved for the
+old store. If the old disk returns, it can join again. If an operator removes node 3, no reservation
+remains, and `Membership.was_removed` is true for id 3 forever.
+
+Invariants:
+
+- A `Membership` is immutable. The result of a change depends only on the old value and the
+  arguments, so all members compute the same one.
+- `Membership.max_id` never decreases. An id up to it that is neither a member nor reserved counts
+  as removed, so no list of removed ids is needed.
+- At most `MAX_RESERVED_IDS` ids are reserved for nodes that are not members. The lowest is dropped
+  first, and then counts as removed.
+"""
 
 from __future__ import annotations
 
@@ -17,30 +45,6 @@ from raftify.errors import ConfChangeRejected, ConfigError
 from raftify.errors.arguments import whole_number
 from raftify.errors.text import short_line
 
-# ==================================================================================================
-"""`Membership`: the replicated state that says which nodes belong to a cluster.
-
-It has the voters and learners with their addresses, the reserved ids, the blocked machines, the
-cluster's unique id and its feature level. A running node gets a new one from an applied log entry
-or from a snapshot. The methods of `Membership` only compute the new value. `node/members/checks.py`
-decides whether a change is allowed.
-
-Example: the machine "beta" is node 2, and loses its disk. It reserves id 4 for its new store, and
-joins. Node 2 is removed. Because another member has its machine name, id 2 stays reserved for the
-old store. If the old disk returns, it can join again. If an operator removes node 3, no reservation
-remains, and `Membership.was_removed` is true for id 3 forever.
-
-Invariants:
-
-- A `Membership` is immutable. The result of a change depends only on the old value and the
-  arguments, so all members compute the same one.
-- `Membership.max_id` never decreases. An id up to it that is neither a member nor reserved counts
-  as removed, so no list of removed ids is needed.
-- At most `MAX_RESERVED_IDS` ids are reserved for nodes that are not members. The lowest is dropped
-  first, and then counts as removed.
-"""
-
-
 #: The feature levels that this release supports, each with the first release that has it. See
 #: `Membership.feature_level`, and decision "Old data, no old members" for how to add a level.
 FEATURE_LEVEL_RELEASES: Final = {3: "0.5.0"}
@@ -51,6 +55,223 @@ MIN_FEATURE_LEVEL: Final = min(FEATURE_LEVEL_RELEASES)
 MAX_RESERVED_IDS: Final = 256
 #: Maximum number of blocked machines. Every snapshot contains their names.
 MAX_BLOCKED_NAMES: Final = 1024
+
+#: The port of a host that `raftify-cli` or RAFTIFY_ADDRESS names without one.
+DEFAULT_PORT: Final = 7171
+#: A host name or an IP address without a port. A number alone is no host: it is a port or a node
+#: id.
+_HOST_WITHOUT_PORT: Final = re.compile(r"(?!\d+$)[\w.-]+|\[[\w:.]+\]", re.ASCII)
+#: A DNS name has at most 253 characters.
+MAX_ADDRESS_LENGTH: Final = 300
+_HOST_NAME: Final = re.compile(r"(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
+#: gRPC reads `unix:7171` as the path of a socket. So these are no host names.
+_GRPC_SCHEMES: Final = (
+    "dns",
+    "google-c2p",
+    "ipv4",
+    "ipv6",
+    "unix",
+    "unix-abstract",
+    "vsock",
+    "xds",
+)
+
+#: The first character of a fingerprint. Store ids do not have it.
+_FINGERPRINT_MARK: Final = "#"
+#: Maximum size of `Peer.metadata` in bytes. Every snapshot contains the metadata of all members.
+MAX_METADATA_BYTES: Final = 1 << 16
+
+
+# -- one member, and the initial members -------------------------------------------------------
+
+
+class InitialRole(StrEnum):
+    """The role of a peer when the cluster is created.
+
+    `LEADER` is a voter that starts an election immediately, without waiting for the election
+    timeout.
+    """
+
+    VOTER = "voter"
+    LEARNER = "learner"
+    LEADER = "leader"
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """A node of the cluster.
+
+    Attributes:
+        node_id: an integer from 1 to 2**63 - 1. The id of a removed node is never used again.
+        address: the `host:port` at which the other nodes and the clients reach the node.
+        store_id: the unique id of the node's storage. It detects wiped and replaced disks, and is
+            the secret with which the node proves its identity. It is empty until the cluster has
+            learned it from the node, and in the responses of other nodes.
+        metadata: any bytes that the program attaches to the node, at most 64 KiB.
+        initial_role: used only when the cluster is created or the node is added. The current role
+            is in `Membership.conf_state`.
+        name: identifies the machine when its address or its disk changes. If it is empty, the
+            current address is the name; see `machine_name`.
+        is_joining: True for a learner that the leader promotes when it has caught up. If its
+            `initial_role` is `LEARNER`, the leader only resets this value.
+        peer_address: `host:port` of a separate port for the members; empty if there is none.
+    """
+
+    node_id: int
+    address: str
+    store_id: str = field(default="", repr=False)
+    metadata: bytes = b""
+    initial_role: InitialRole = InitialRole.VOTER
+    name: str = ""
+    is_joining: bool = False
+    peer_address: str = ""
+
+    @property
+    def machine_name(self) -> str:
+        """The name of the machine, by default its address."""
+        return self.name or self.address
+
+    @property
+    def address_for_members(self) -> str:
+        """The address to which the other members connect."""
+        return self.peer_address or self.address
+
+
+def fingerprint(store_id: str) -> str:
+    """Return a public value that identifies a store. A fingerprint is returned unchanged."""
+    if not store_id or store_id.startswith(_FINGERPRINT_MARK):
+        return store_id
+    return _FINGERPRINT_MARK + sha256(store_id.encode()).hexdigest()[:32]
+
+
+def peers_in(members: Mapping[int, str | Peer]) -> list[Peer]:
+    """Return the values of `members`, with a `Peer` for each address. They are not checked."""
+    return [
+        value if isinstance(value, Peer) else Peer(node_id, value)
+        for node_id, value in members.items()
+    ]
+
+
+class Peers(Mapping[int, Peer]):
+    """An immutable mapping from node ids to peers, made of a list of `Peer` or of addresses by id.
+
+        Peers({1: "10.0.0.1:7171", 2: "10.0.0.2:7171"})
+
+    Raises:
+        ConfigError: an id or an address is invalid or occurs twice, or several peers have the role
+            `InitialRole.LEADER`.
+    """
+
+    __slots__ = ("_peers",)
+
+    def __init__(self, peers: Iterable[Peer] | Mapping[int, str | Peer] = ()) -> None:
+        if isinstance(peers, Mapping):
+            peers = peers_in(peers)
+        if not isinstance(peers, Iterable):
+            raise TypeError(
+                f"peers must be {{id: 'host:port'}} or a list of Peer, not {peers!r:.60}"
+            )
+        self._peers: dict[int, Peer] = {}
+        addresses: dict[str, int] = {}
+        for peer in peers:
+            check_peer(peer)
+            if peer.node_id in self._peers:
+                raise ConfigError(f"node id {peer.node_id} is listed twice in the peers")
+            if peer.address in addresses:
+                raise ConfigError(
+                    f"nodes {addresses[peer.address]} and {peer.node_id} have the same address "
+                    f"{peer.address}"
+                )
+            addresses[peer.address] = peer.node_id
+            self._peers[peer.node_id] = peer
+        leaders = [p.node_id for p in self._peers.values() if p.initial_role is InitialRole.LEADER]
+        if len(leaders) > 1:
+            raise ConfigError(f"only one peer can have the role 'leader', not {leaders}")
+
+    @classmethod
+    def from_membership(cls, members: Iterable[Peer]) -> Peers:
+        """Return the members of a running cluster, without the checks of the constructor.
+
+        Two members can temporarily have the same address: one has moved to an address that the
+        other one has left, and the cluster does not have the new address of the other one yet.
+        """
+        peers = cls()
+        peers._peers.update((peer.node_id, peer) for peer in members)
+        return peers
+
+    def __getitem__(self, node_id: int) -> Peer:
+        return self._peers[node_id]
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(sorted(self._peers))
+
+    def __len__(self) -> int:
+        return len(self._peers)
+
+    def __repr__(self) -> str:
+        return f"Peers({[self[i] for i in self]!r})"
+
+
+def node_label(node_id: int, name: str, address: str = "") -> str:
+    """Return how messages name a node, for example "beta (node 2) at 10.0.0.2:7171".
+
+    The machine is first, because its id changes when its disk is replaced.
+    """
+    name = name or address
+    label = f"{short_line(name)} (node {node_id})" if name else f"node {node_id}"
+    return label if address in ("", name) else f"{label} at {address}"
+
+
+def check_name(what: str, name: object) -> None:
+    """Check that `name` is a printable string that is not longer than an address."""
+    if not isinstance(name, str):
+        raise TypeError(f"{what} must be a string, not {type(name).__name__}")
+    if len(name) > MAX_ADDRESS_LENGTH or not name.isprintable():
+        raise ConfigError(
+            f"{what} must be a string of at most {MAX_ADDRESS_LENGTH} printable characters"
+        )
+
+
+def check_node_id(node_id: int) -> None:
+    """Check that `node_id` is an integer from 1 to 2**63 - 1."""
+    if not 1 <= whole_number("a node id", node_id) < 1 << 63:
+        # Python refuses to print integers of more than 4300 digits.
+        is_huge = node_id.bit_length() > 128
+        shown = "a larger one" if is_huge else f"{node_id!r:.60}"
+        raise ConfigError(f"a node id must be an integer from 1 to 2**63 - 1, not {shown}")
+
+
+def check_peer(peer: object) -> None:
+    """Check that `peer` is a Peer with valid attributes."""
+    if not isinstance(peer, Peer):
+        raise TypeError(f"a peer must be a Peer, not {type(peer).__name__}")
+    check_node_id(peer.node_id)
+    reachable_address("the address", peer.address)
+    if peer.peer_address != "":
+        reachable_address("peer_address", peer.peer_address)
+    name = f"of node {peer.node_id}"
+    role: object = peer.initial_role
+    if not isinstance(role, InitialRole):
+        raise TypeError(f"the initial_role {name} must be an InitialRole, not {role!r:.60}")
+    check_name(f"the store_id {name}", peer.store_id)
+    check_name(f"the name {name}", peer.name)
+    if not isinstance(peer.metadata, bytes):
+        raise TypeError(f"the metadata {name} must be bytes, not {type(peer.metadata).__name__}")
+    if len(peer.metadata) > MAX_METADATA_BYTES:
+        raise ConfigError(
+            f"the metadata {name} is too large: {len(peer.metadata)} bytes, the maximum is "
+            f"{MAX_METADATA_BYTES}"
+        )
+
+
+def check_machine_name(name: object) -> None:
+    """Check that `name` can be the name of a machine."""
+    check_name("the name of a machine", name)
+    if not name:
+        raise ConfigError("the name of a machine must not be empty")
+
+
+# -- the replicated membership -----------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,29 +490,103 @@ def _reserve(
     return {**kept, identity: node_id}
 
 
-# ==================================================================================================
-"""Parses and checks the `host:port` of a node, and lists of such addresses."""
+# -- descriptions of a cluster -----------------------------------------------------------------
 
 
-#: The port of a host that `raftify-cli` or RAFTIFY_ADDRESS names without one.
-DEFAULT_PORT: Final = 7171
-#: A host name or an IP address without a port. A number alone is no host: it is a port or a node
-#: id.
-_HOST_WITHOUT_PORT: Final = re.compile(r"(?!\d+$)[\w.-]+|\[[\w:.]+\]", re.ASCII)
-#: A DNS name has at most 253 characters.
-MAX_ADDRESS_LENGTH: Final = 300
-_HOST_NAME: Final = re.compile(r"(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
-#: gRPC reads `unix:7171` as the path of a socket. So these are no host names.
-_GRPC_SCHEMES: Final = (
-    "dns",
-    "google-c2p",
-    "ipv4",
-    "ipv6",
-    "unix",
-    "unix-abstract",
-    "vsock",
-    "xds",
-)
+class TicketPeers(Peers):
+    """The `peers` of a ticket. They are members already, so `Raft.add_peers` does not add them."""
+
+    __slots__ = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterJoinTicket:
+    """The result of `Raft.request_id`: a reserved id, and the cluster that reserved it.
+
+    `peers` and the leader are those at the time of the request; `leader_id` is 0 if there was none.
+    `cluster_uid` prevents the node from joining another cluster with the same `cluster_id`; see
+    `Membership`.
+    """
+
+    reserved_id: int
+    raft_addr: str
+    cluster_id: str
+    leader_id: int
+    leader_addr: str
+    peers: Mapping[int, Peer] = field(default_factory=dict)
+    cluster_uid: str = ""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "peers", TicketPeers.from_membership(self.peers.values()))
+
+    def to_json(self) -> str:
+        """Return the ticket as JSON, for example to pass it to another process."""
+        import msgspec  # noqa: PLC0415 - slow to import
+
+        def as_builtin(value: Peers | Address) -> object:
+            return dict(value) if isinstance(value, Peers) else str(value)
+
+        return msgspec.json.encode(self, enc_hook=as_builtin).decode()
+
+    @staticmethod
+    def from_json(text: str | bytes) -> ClusterJoinTicket:
+        """Return the ticket of `to_json`. Raises ConfigError."""
+        import msgspec  # noqa: PLC0415 - slow to import
+
+        try:
+            return msgspec.json.decode(text, type=ClusterJoinTicket)
+        except (ValueError, TypeError, msgspec.DecodeError) as error:
+            raise ConfigError(f"the text is not a result of `to_json`: {error}") from error
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterView:
+    """The leader and the membership as the node `node_id` knows them.
+
+    `leader_id` is 0 if that node knows no leader. `problems` are the problems that it reports, see
+    `Metrics.problems`. `term` is its current term, and `applied_index` its last applied entry.
+    """
+
+    node_id: int
+    cluster_id: str
+    leader_id: int
+    leader_address: str
+    membership: Membership
+    problems: tuple[str, ...] = ()
+    term: int = 0
+    applied_index: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class DiscoveryAnswer:
+    """The response of a node to a node that looks for its cluster, or for nodes to create one with.
+
+    Attributes:
+        process_id: random id of the responding process. It can answer at several addresses.
+        node: the responding node. Its id is 0 if it has none yet.
+        is_new: True if the node has no log and no vote.
+        planned_uid: `cluster_uid` of the cluster that this new node would create with the nodes
+            that it has found; empty if it has not found all.
+        leader_id: id of the leader, or 0.
+        leader_address: address of the leader, or an empty string.
+        membership: empty if the node has received none.
+        is_yielding: the node's cluster was recovered or restored, and the old members may continue.
+            It has had no leader yet, or it has found a leader of the old cluster.
+
+    Store ids are replaced by their fingerprints, unless a new member needs its first membership.
+    """
+
+    process_id: str
+    node: Peer
+    is_new: bool = False
+    planned_uid: str = ""
+    leader_id: int = 0
+    leader_address: str = ""
+    membership: Membership = field(default_factory=Membership)
+    is_yielding: bool = False
+
+
+# -- addresses ---------------------------------------------------------------------------------
 
 
 class Address(str):
@@ -425,305 +720,3 @@ def _is_host(host: str) -> bool:
         return IPv6Address(host[1:-1]).scope_id is None
     except ValueError:
         return False
-
-
-# ==================================================================================================
-"""A member of a cluster (`Peer`), the initial members (`Peers`), and the checks of their values.
-
-`Peers` is the input of the user. Its constructor refuses an id or an address that occurs twice.
-
-A member has three identities, because disks and addresses change independently:
-
-- The *node id* is its identity in Raft. It belongs to one disk.
-- The *store id* is a random secret on that disk. Outsiders see at most its `fingerprint`, a hash.
-- The *machine name* survives a lost disk. By default it is the address.
-"""
-
-
-#: The first character of a fingerprint. Store ids do not have it.
-_FINGERPRINT_MARK: Final = "#"
-#: Maximum size of `Peer.metadata` in bytes. Every snapshot contains the metadata of all members.
-MAX_METADATA_BYTES: Final = 1 << 16
-
-
-class InitialRole(StrEnum):
-    """The role of a peer when the cluster is created.
-
-    `LEADER` is a voter that starts an election immediately, without waiting for the election
-    timeout.
-    """
-
-    VOTER = "voter"
-    LEARNER = "learner"
-    LEADER = "leader"
-
-
-@dataclass(frozen=True, slots=True)
-class Peer:
-    """A node of the cluster.
-
-    Attributes:
-        node_id: an integer from 1 to 2**63 - 1. The id of a removed node is never used again.
-        address: the `host:port` at which the other nodes and the clients reach the node.
-        store_id: the unique id of the node's storage. It detects wiped and replaced disks, and is
-            the secret with which the node proves its identity. It is empty until the cluster has
-            learned it from the node, and in the responses of other nodes.
-        metadata: any bytes that the program attaches to the node, at most 64 KiB.
-        initial_role: used only when the cluster is created or the node is added. The current role
-            is in `Membership.conf_state`.
-        name: identifies the machine when its address or its disk changes. If it is empty, the
-            current address is the name; see `machine_name`.
-        is_joining: True for a learner that the leader promotes when it has caught up. If its
-            `initial_role` is `LEARNER`, the leader only resets this value.
-        peer_address: `host:port` of a separate port for the members; empty if there is none.
-    """
-
-    node_id: int
-    address: str
-    store_id: str = field(default="", repr=False)
-    metadata: bytes = b""
-    initial_role: InitialRole = InitialRole.VOTER
-    name: str = ""
-    is_joining: bool = False
-    peer_address: str = ""
-
-    @property
-    def machine_name(self) -> str:
-        """The name of the machine, by default its address."""
-        return self.name or self.address
-
-    @property
-    def address_for_members(self) -> str:
-        """The address to which the other members connect."""
-        return self.peer_address or self.address
-
-
-def fingerprint(store_id: str) -> str:
-    """Return a public value that identifies a store. A fingerprint is returned unchanged."""
-    if not store_id or store_id.startswith(_FINGERPRINT_MARK):
-        return store_id
-    return _FINGERPRINT_MARK + sha256(store_id.encode()).hexdigest()[:32]
-
-
-def peers_in(members: Mapping[int, str | Peer]) -> list[Peer]:
-    """Return the values of `members`, with a `Peer` for each address. They are not checked."""
-    return [
-        value if isinstance(value, Peer) else Peer(node_id, value)
-        for node_id, value in members.items()
-    ]
-
-
-class Peers(Mapping[int, Peer]):
-    """An immutable mapping from node ids to peers, made of a list of `Peer` or of addresses by id.
-
-        Peers({1: "10.0.0.1:7171", 2: "10.0.0.2:7171"})
-
-    Raises:
-        ConfigError: an id or an address is invalid or occurs twice, or several peers have the role
-            `InitialRole.LEADER`.
-    """
-
-    __slots__ = ("_peers",)
-
-    def __init__(self, peers: Iterable[Peer] | Mapping[int, str | Peer] = ()) -> None:
-        if isinstance(peers, Mapping):
-            peers = peers_in(peers)
-        if not isinstance(peers, Iterable):
-            raise TypeError(
-                f"peers must be {{id: 'host:port'}} or a list of Peer, not {peers!r:.60}"
-            )
-        self._peers: dict[int, Peer] = {}
-        addresses: dict[str, int] = {}
-        for peer in peers:
-            check_peer(peer)
-            if peer.node_id in self._peers:
-                raise ConfigError(f"node id {peer.node_id} is listed twice in the peers")
-            if peer.address in addresses:
-                raise ConfigError(
-                    f"nodes {addresses[peer.address]} and {peer.node_id} have the same address "
-                    f"{peer.address}"
-                )
-            addresses[peer.address] = peer.node_id
-            self._peers[peer.node_id] = peer
-        leaders = [p.node_id for p in self._peers.values() if p.initial_role is InitialRole.LEADER]
-        if len(leaders) > 1:
-            raise ConfigError(f"only one peer can have the role 'leader', not {leaders}")
-
-    @classmethod
-    def from_membership(cls, members: Iterable[Peer]) -> Peers:
-        """Return the members of a running cluster, without the checks of the constructor.
-
-        Two members can temporarily have the same address: one has moved to an address that the
-        other one has left, and the cluster does not have the new address of the other one yet.
-        """
-        peers = cls()
-        peers._peers.update((peer.node_id, peer) for peer in members)
-        return peers
-
-    def __getitem__(self, node_id: int) -> Peer:
-        return self._peers[node_id]
-
-    def __iter__(self) -> Iterator[int]:
-        return iter(sorted(self._peers))
-
-    def __len__(self) -> int:
-        return len(self._peers)
-
-    def __repr__(self) -> str:
-        return f"Peers({[self[i] for i in self]!r})"
-
-
-def node_label(node_id: int, name: str, address: str = "") -> str:
-    """Return how messages name a node, for example "beta (node 2) at 10.0.0.2:7171".
-
-    The machine is first, because its id changes when its disk is replaced.
-    """
-    name = name or address
-    label = f"{short_line(name)} (node {node_id})" if name else f"node {node_id}"
-    return label if address in ("", name) else f"{label} at {address}"
-
-
-def check_name(what: str, name: object) -> None:
-    """Check that `name` is a printable string that is not longer than an address."""
-    if not isinstance(name, str):
-        raise TypeError(f"{what} must be a string, not {type(name).__name__}")
-    if len(name) > MAX_ADDRESS_LENGTH or not name.isprintable():
-        raise ConfigError(
-            f"{what} must be a string of at most {MAX_ADDRESS_LENGTH} printable characters"
-        )
-
-
-def check_node_id(node_id: int) -> None:
-    """Check that `node_id` is an integer from 1 to 2**63 - 1."""
-    if not 1 <= whole_number("a node id", node_id) < 1 << 63:
-        # Python refuses to print integers of more than 4300 digits.
-        is_huge = node_id.bit_length() > 128
-        shown = "a larger one" if is_huge else f"{node_id!r:.60}"
-        raise ConfigError(f"a node id must be an integer from 1 to 2**63 - 1, not {shown}")
-
-
-def check_peer(peer: object) -> None:
-    """Check that `peer` is a Peer with valid attributes."""
-    if not isinstance(peer, Peer):
-        raise TypeError(f"a peer must be a Peer, not {type(peer).__name__}")
-    check_node_id(peer.node_id)
-    reachable_address("the address", peer.address)
-    if peer.peer_address != "":
-        reachable_address("peer_address", peer.peer_address)
-    name = f"of node {peer.node_id}"
-    role: object = peer.initial_role
-    if not isinstance(role, InitialRole):
-        raise TypeError(f"the initial_role {name} must be an InitialRole, not {role!r:.60}")
-    check_name(f"the store_id {name}", peer.store_id)
-    check_name(f"the name {name}", peer.name)
-    if not isinstance(peer.metadata, bytes):
-        raise TypeError(f"the metadata {name} must be bytes, not {type(peer.metadata).__name__}")
-    if len(peer.metadata) > MAX_METADATA_BYTES:
-        raise ConfigError(
-            f"the metadata {name} is too large: {len(peer.metadata)} bytes, the maximum is "
-            f"{MAX_METADATA_BYTES}"
-        )
-
-
-def check_machine_name(name: object) -> None:
-    """Check that `name` can be the name of a machine."""
-    check_name("the name of a machine", name)
-    if not name:
-        raise ConfigError("the name of a machine must not be empty")
-
-
-# ==================================================================================================
-"""The answers in which a node describes its cluster to a joining node, a client or a new node."""
-
-
-class TicketPeers(Peers):
-    """The `peers` of a ticket. They are members already, so `Raft.add_peers` does not add them."""
-
-    __slots__ = ()
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterJoinTicket:
-    """The result of `Raft.request_id`: a reserved id, and the cluster that reserved it.
-
-    `peers` and the leader are those at the time of the request; `leader_id` is 0 if there was none.
-    `cluster_uid` prevents the node from joining another cluster with the same `cluster_id`; see
-    `Membership`.
-    """
-
-    reserved_id: int
-    raft_addr: str
-    cluster_id: str
-    leader_id: int
-    leader_addr: str
-    peers: Mapping[int, Peer] = field(default_factory=dict)
-    cluster_uid: str = ""
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "peers", TicketPeers.from_membership(self.peers.values()))
-
-    def to_json(self) -> str:
-        """Return the ticket as JSON, for example to pass it to another process."""
-        import msgspec  # noqa: PLC0415 - slow to import
-
-        def as_builtin(value: Peers | Address) -> object:
-            return dict(value) if isinstance(value, Peers) else str(value)
-
-        return msgspec.json.encode(self, enc_hook=as_builtin).decode()
-
-    @staticmethod
-    def from_json(text: str | bytes) -> ClusterJoinTicket:
-        """Return the ticket of `to_json`. Raises ConfigError."""
-        import msgspec  # noqa: PLC0415 - slow to import
-
-        try:
-            return msgspec.json.decode(text, type=ClusterJoinTicket)
-        except (ValueError, TypeError, msgspec.DecodeError) as error:
-            raise ConfigError(f"the text is not a result of `to_json`: {error}") from error
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterView:
-    """The leader and the membership as the node `node_id` knows them.
-
-    `leader_id` is 0 if that node knows no leader. `problems` are the problems that it reports, see
-    `Metrics.problems`. `term` is its current term, and `applied_index` its last applied entry.
-    """
-
-    node_id: int
-    cluster_id: str
-    leader_id: int
-    leader_address: str
-    membership: Membership
-    problems: tuple[str, ...] = ()
-    term: int = 0
-    applied_index: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class DiscoveryAnswer:
-    """The response of a node to a node that looks for its cluster, or for nodes to create one with.
-
-    Attributes:
-        process_id: random id of the responding process. It can answer at several addresses.
-        node: the responding node. Its id is 0 if it has none yet.
-        is_new: True if the node has no log and no vote.
-        planned_uid: `cluster_uid` of the cluster that this new node would create with the nodes
-            that it has found; empty if it has not found all.
-        leader_id: id of the leader, or 0.
-        leader_address: address of the leader, or an empty string.
-        membership: empty if the node has received none.
-        is_yielding: the node's cluster was recovered or restored, and the old members may continue.
-            It has had no leader yet, or it has found a leader of the old cluster.
-
-    Store ids are replaced by their fingerprints, unless a new member needs its first membership.
-    """
-
-    process_id: str
-    node: Peer
-    is_new: bool = False
-    planned_uid: str = ""
-    leader_id: int = 0
-    leader_address: str = ""
-    membership: Membership = field(default_factory=Membership)
-    is_yielding: bool = False

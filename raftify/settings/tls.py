@@ -1,20 +1,29 @@
-"""`TlsConfig`: the certificates of a node or client, and the checks of these files.
+"""The credentials of a node or client: certificate files (`TlsConfig`), or a secret (`SecretTls`).
 
-The cause of a failed TLS connection is hard to find. So this module checks the settings and the
-files in advance, and names the mistake. `problems` has the checks for each program, such as an
-expired certificate or a key that does not match it. `problems_for_node` has the additional ones for
-a node, and `role_warning` finds settings that work but give too many rights. The standard library
-verifies a certificate only in a TLS handshake, so the checks perform a handshake of the certificate
-with itself, in memory. That uses OpenSSL. gRPC uses BoringSSL, which supports fewer kinds of keys,
-so the keys are checked separately.
+**Certificates.** The cause of a failed TLS connection is hard to find. So this module checks the
+settings and the files in advance, and names the mistake. `problems` has the checks for each
+program, such as an expired certificate or a key that does not match it. `problems_for_node` has the
+additional ones for a node, and `role_warning` finds settings that work but give too many rights.
+The standard library verifies a certificate only in a TLS handshake, so the checks perform a
+handshake of the certificate with itself, in memory. That uses OpenSSL. gRPC uses BoringSSL, which
+supports fewer kinds of keys, so the keys are checked separately.
 
 The DNS names in a certificate decide its role and its machine name. For example,
 `TlsConfig(directory="certs/alpha")` sets `node_name` to "{name}.member.raftify". A certificate with
 the name "alpha.member.raftify" then belongs to the member "alpha". The transport uses these
 settings to authorize each call (`transport/connection/trust.py`).
 
-A user can pass the content of a key instead of its path. The constructor replaces such a value, so
-that `repr` and error messages do not show it.
+**The secret.** One shared value protects a cluster without certificate files (decision "One
+secret"). Each program derives the same certificate authority from it, and issues its own
+certificate. That code is in `transport/connection/authority.py`; here, `SecretTls` only carries the
+secrets to it.
+
+Invariants:
+
+- No error message of this module contains a secret or a part of one.
+- A parsed secret is a `Secret`, whose `repr` hides it.
+- A user can pass the content of a key instead of its path. `TlsConfig` replaces such a value, so
+  that `repr` and error messages do not show it.
 """
 
 from __future__ import annotations
@@ -73,6 +82,25 @@ _DNS_NAME: Final = re.compile(r"(?=.{1,253}\Z)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63
 _OWN_KEYS: Final = ("secp256r1", "secp384r1", "1.2.840.113549.1.1.1")
 _ISSUER_KEYS: Final = (*_OWN_KEYS, "secp224r1", "secp521r1", "1.3.101.112")
 _Path = str | Path
+
+#: One secret, or several while it is being changed.
+Secrets: TypeAlias = str | Sequence[str]
+
+#: The first DNS name in the certificate of each holder: a program that has the secret.
+HOLDER_NAME: Final = f"holder.secret.{DOMAIN}"
+#: The warning for an administrator who blocks a machine in a cluster with a secret.
+BLOCK_WARNING: Final = (
+    "a blocked machine keeps all rights while it has the secret: only a new secret excludes it. "
+    "See docs/operations/security.md"
+)
+_RANDOM_BYTES: Final = 32
+_CHECKSUM_BYTES: Final = 3
+_BASE32: Final = re.compile(r"[a-z2-7]{56}")
+#: A byte order mark separates secrets, too. `$(cat FILE)` keeps the one that an editor has written.
+_WORD: Final = re.compile(r"[^\s,\ufeff]+")
+#: Only this much of a secret file is read. No list of secrets is longer, and a wrong path can name
+#: a device without an end, such as /dev/zero.
+_MAX_FILE_BYTES: Final = 1 << 16
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -445,47 +473,51 @@ def _reason(error: Exception) -> str:
     return str(error)
 
 
-# ==================================================================================================
-"""The secret of a cluster: its format, its sources, and the TLS settings that follow from it.
-
-One shared value protects a cluster without certificate files (decision "One secret"). Each program
-derives the same certificate authority from it, and issues its own certificate. That code is in
-`transport/connection/authority.py`; here, `SecretTls` only carries the secrets to it.
-
-A secret is `raftify_secret_` and 56 characters of base32: 32 random bytes and a checksum of
-3 bytes. A password is not accepted, because an attacker could test guesses offline against a
-certificate. The checksum reveals a secret that was copied incompletely. A setting or a file can
-contain several secrets, so that a cluster can change its secret without downtime.
-
-Invariants:
-
-- No error message of this module contains a secret or a part of one.
-- A parsed secret is a `Secret`, whose `repr` hides it.
-"""
+# -- the secret --------------------------------------------------------------------------------
 
 
-#: One secret, or several while it is being changed.
-Secrets: TypeAlias = str | Sequence[str]
+@dataclass(frozen=True, kw_only=True)
+class SecretTls(TlsConfig):
+    """The value of `Config.tls` with a secret. The certificates exist only in memory.
 
-#: The first DNS name in the certificate of each holder: a program that has the secret.
-HOLDER_NAME: Final = f"holder.secret.{DOMAIN}"
-#: The warning for an administrator who blocks a machine in a cluster with a secret.
-BLOCK_WARNING: Final = (
-    "a blocked machine keeps all rights while it has the secret: only a new secret excludes it. "
-    "See docs/operations/security.md"
-)
-_RANDOM_BYTES: Final = 32
-_CHECKSUM_BYTES: Final = 3
-_BASE32: Final = re.compile(r"[a-z2-7]{56}")
-#: A byte order mark separates secrets, too. `$(cat FILE)` keeps the one that an editor has written.
-_WORD: Final = re.compile(r"[^\s,\ufeff]+")
-#: Only this much of a secret file is read. No list of secrets is longer, and a wrong path can name
-#: a device without an end, such as /dev/zero.
-_MAX_FILE_BYTES: Final = 1 << 16
+    The certificates contain no machine names, because each program with the secret could issue a
+    certificate for any name. There are no files and no settings of the user, so the checks of
+    `TlsConfig` find no problem.
+
+    Attributes:
+        secrets: the program issues its certificate with the first secret, and accepts certificates
+            from all of them.
+        hosts: host names and IP addresses for the certificate of a node. Generated stubs need them.
+    """
+
+    secrets: tuple[Secret, ...] = field(repr=False)
+    hosts: tuple[str, ...] = ()
+    server_name_override: str = ROLE_DOMAINS["member"]
+    admin_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['admin']}",)
+    client_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['client']}",)
+    read_only_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['read-only']}",)
+
+    def __repr__(self) -> str:
+        return "<certificates from the secret>"
+
+    def role_warning(self) -> str:
+        return ""
+
+    def problems(self) -> list[str]:
+        return []
+
+    def problems_for_node(self) -> list[str]:
+        return []
 
 
 class Secret(str):
-    """A secret whose `repr` hides it, because test reports and error trackers show variables."""
+    """A secret whose `repr` hides it, because test reports and error trackers show variables.
+
+    A secret is `raftify_secret_` and 56 characters of base32: 32 random bytes and a checksum of
+    3 bytes. A password is not accepted, because an attacker could test guesses offline against a
+    certificate. The checksum reveals a secret that was copied incompletely. A setting or a file can
+    contain several secrets, so that a cluster can change its secret without downtime.
+    """
 
     __slots__ = ()
 
@@ -575,37 +607,3 @@ def choose_secrets(
     if has_file:
         return read_secret_file(file, names[1])
     return parse_secrets(secret, names[0]) if has_secret else None
-
-
-@dataclass(frozen=True, kw_only=True)
-class SecretTls(TlsConfig):
-    """The value of `Config.tls` with a secret. The certificates exist only in memory.
-
-    The certificates contain no machine names, because each program with the secret could issue a
-    certificate for any name. There are no files and no settings of the user, so the checks of
-    `TlsConfig` find no problem.
-
-    Attributes:
-        secrets: the program issues its certificate with the first secret, and accepts certificates
-            from all of them.
-        hosts: host names and IP addresses for the certificate of a node. Generated stubs need them.
-    """
-
-    secrets: tuple[Secret, ...] = field(repr=False)
-    hosts: tuple[str, ...] = ()
-    server_name_override: str = ROLE_DOMAINS["member"]
-    admin_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['admin']}",)
-    client_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['client']}",)
-    read_only_names: tuple[str, ...] = (f"*.{ROLE_DOMAINS['read-only']}",)
-
-    def __repr__(self) -> str:
-        return "<certificates from the secret>"
-
-    def role_warning(self) -> str:
-        return ""
-
-    def problems(self) -> list[str]:
-        return []
-
-    def problems_for_node(self) -> list[str]:
-        return []

@@ -1,4 +1,19 @@
-"""Entries, queries and results that are objects instead of bytes."""
+"""Entries, queries and results that are objects instead of bytes.
+
+`AbstractLogEntry` is their base class. The other names convert between these objects and bytes:
+`EntryClasses` for a member, and `payload` and `decoded` for a caller.
+
+An entry class declares the type of its result: `class Set(AbstractLogEntry[str | None])`. The
+member encodes the result directly after `apply`, and the caller decodes it with that type. So the
+log and the transport see only bytes, and a caller never gets an object of the state. Queries
+with `query_type` work in the same way.
+
+A typed rejection travels in the same way: `details_of` describes it on the member, and `for_caller`
+restores it.
+
+`encoding/` has the default JSON. It loads msgspec, so it is imported only for a class that needs
+it.
+"""
 
 from __future__ import annotations
 
@@ -30,13 +45,6 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import short_repr
 from raftify.wire.raft_service_pb2 import ProposeArgs
-
-# ==================================================================================================
-"""`AbstractLogEntry`, the base class of typed entries and queries.
-
-Users import it from `raftify` or from `raftify.state_machine`.
-"""
-
 
 if TYPE_CHECKING:
     # typing_extensions is part of every type checker and not needed at run time.
@@ -108,18 +116,6 @@ def _encoding() -> ModuleType:
     from raftify.state_machine.encoding import codec as encoding  # noqa: PLC0415
 
     return encoding
-
-
-# ==================================================================================================
-"""Converts between the bytes of the log and the values of a state machine with `entry_type`.
-
-An entry class declares the type of its result: `class Set(AbstractLogEntry[str | None])`. The
-member encodes the result directly after `apply`, and the caller decodes it with that type. So the
-log and the transport see only bytes, and a caller never gets an object of the state. Queries
-with `query_type` work in the same way.
-
-msgspec is loaded only for a class that needs it.
-"""
 
 
 EntryType = type[AbstractLogEntry[Any]] | UnionType
@@ -214,6 +210,48 @@ def renumbered(cluster_schemas: bytes, own_schemas: bytes) -> str:
     return ""
 
 
+# -- requests ----------------------------------------------------------------------------------
+
+
+def payload(data: object, what: str = "a proposal") -> bytes:
+    """Return the bytes of a proposal or query. Exceptions of an entry's `encode` are not caught.
+
+    It accepts bytes, a `bytearray`, a `memoryview`, or an `AbstractLogEntry`, which it encodes. It
+    does not check the size.
+
+    Raises:
+        TypeError: `data` is neither bytes nor an `AbstractLogEntry`.
+    """
+    if type(data) is bytes:
+        return data
+    if isinstance(data, ProposeArgs):  # as in raftify for Rust
+        if data.timeout_ms:
+            raise ConfigError("timeout_ms is only for the generated stub: pass `timeout` instead")
+        if data != ProposeArgs(msg=data.msg):
+            raise ConfigError("a tag is only for the generated stub: `propose` creates one itself")
+        return data.msg
+    encoded = data
+    if isinstance(data, AbstractLogEntry):
+        result_codec(data)  # an invalid type must raise before the entry has an effect
+        encoded = data.encode()
+        if type(encoded) is bytes:
+            return encoded
+    if isinstance(encoded, bytes | bytearray | memoryview):
+        return bytes(encoded)
+    if encoded is not data:
+        raise TypeError(
+            f"{type(data).__name__}.encode must return bytes, not {type(encoded).__name__}"
+        )
+    raise TypeError(
+        f"{what} must be bytes or an AbstractLogEntry, not {type(data).__name__}: encode it first"
+    )
+
+
+def payloads(requests: Sequence[object]) -> list[bytes]:
+    """Return the bytes of several proposals; see `payload`."""
+    return [item if type(item) is bytes else payload(item) for item in requests]
+
+
 # -- results --------------------------------------------------------------------------------
 
 
@@ -305,78 +343,6 @@ async def decoded(request: AbstractLogEntry[Result] | bytes, call: Awaitable[byt
     return result
 
 
-# ==================================================================================================
-"""The two ends of a typed rejection: the member describes it, and the caller restores it.
-
-`rejections.py` does the work. It is imported at the first use, because it loads msgspec.
-"""
-
-
-def details_of(error: RejectEntry) -> bytes:
-    """Return the class and the attributes of `error`, as JSON."""
-    from raftify.state_machine.encoding.codec import encode_details  # noqa: PLC0415 - loads msgspec
-
-    return encode_details(error)
-
-
-def for_caller(error: RaftifyError) -> RaftifyError:
-    """Return the RejectEntry or its subclass that `apply` or `query` has raised, or `error`."""
-    if not error._details:
-        return error
-    from raftify.state_machine.encoding.codec import decode_details  # noqa: PLC0415 - loads msgspec
-
-    if isinstance(error, QueryFailed):
-        return decode_details(error._details, "")
-    return decode_details(error._details, str(error)) if type(error) is RejectEntry else error
-
-
-# ==================================================================================================
-"""Checks the data that a program passes to `Raft` or to the client, before anything is sent.
-
-`payload` returns the bytes of a proposal, a query or a request. It accepts bytes, a `bytearray`, a
-`memoryview`, or an `AbstractLogEntry`, which it encodes. A wrong type raises TypeError. The size
-of a payload is not checked here.
-
-`only_results` turns the errors of single entries into the error of `propose_many`.
-"""
-
-
-def payload(data: object, what: str = "a proposal") -> bytes:
-    """Return the bytes of a proposal or query. Exceptions of an entry's `encode` are not caught.
-
-    Raises:
-        TypeError: `data` is neither bytes nor an `AbstractLogEntry`.
-    """
-    if type(data) is bytes:
-        return data
-    if isinstance(data, ProposeArgs):  # as in raftify for Rust
-        if data.timeout_ms:
-            raise ConfigError("timeout_ms is only for the generated stub: pass `timeout` instead")
-        if data != ProposeArgs(msg=data.msg):
-            raise ConfigError("a tag is only for the generated stub: `propose` creates one itself")
-        return data.msg
-    encoded = data
-    if isinstance(data, AbstractLogEntry):
-        result_codec(data)  # an invalid type must raise before the entry has an effect
-        encoded = data.encode()
-        if type(encoded) is bytes:
-            return encoded
-    if isinstance(encoded, bytes | bytearray | memoryview):
-        return bytes(encoded)
-    if encoded is not data:
-        raise TypeError(
-            f"{type(data).__name__}.encode must return bytes, not {type(encoded).__name__}"
-        )
-    raise TypeError(
-        f"{what} must be bytes or an AbstractLogEntry, not {type(data).__name__}: encode it first"
-    )
-
-
-def payloads(requests: Sequence[object]) -> list[bytes]:
-    """Return the bytes of several proposals; see `payload`."""
-    return [item if type(item) is bytes else payload(item) for item in requests]
-
-
 def decode_results(requests: Sequence[object], outcomes: list[Any]) -> None:
     """Decode the outcomes of those `requests` that are entries, and each rejection, in place."""
     for position, request in enumerate(requests):
@@ -412,3 +378,24 @@ def only_results(outcomes: list[Any]) -> list[Any]:
         "Pass return_exceptions=True to get the outcome of each entry. The first failure is that "
         f"of data[{outcomes.index(first)}], {type(first).__name__}: {first}"
     ) from first
+
+
+# -- rejections --------------------------------------------------------------------------------
+
+
+def details_of(error: RejectEntry) -> bytes:
+    """Return the class and the attributes of `error`, as JSON."""
+    from raftify.state_machine.encoding.codec import encode_details  # noqa: PLC0415 - loads msgspec
+
+    return encode_details(error)
+
+
+def for_caller(error: RaftifyError) -> RaftifyError:
+    """Return the RejectEntry or its subclass that `apply` or `query` has raised, or `error`."""
+    if not error._details:
+        return error
+    from raftify.state_machine.encoding.codec import decode_details  # noqa: PLC0415 - loads msgspec
+
+    if isinstance(error, QueryFailed):
+        return decode_details(error._details, "")
+    return decode_details(error._details, str(error)) if type(error) is RejectEntry else error

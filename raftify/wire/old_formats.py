@@ -1,4 +1,23 @@
-"""The stored data of earlier formats. No other module knows their bytes."""
+"""The stored data of earlier formats. No other module knows their bytes.
+
+    Format          Written by                    Difference to the next one
+    early 1         commit 54fb413d               session headers, and the command with a digest
+    1               release 0.3, commit 156cbd9c  sessions; a backup lacks the rejected entries
+    2               release 0.4, commit 8635ec50  only the number
+    3               release 0.5
+
+Data is translated where it is read, and no file is rewritten. So an upgrade needs no time and no
+disk space, and a crash cannot interrupt it. One log can have entries of all formats.
+
+- `StoredSessions` replays the session entries of format 1.
+- `EarlyHeaders` and `translate_command` translate the records of early format 1.
+- `LostSessions` repairs a backup of format 1 that has rejected entries.
+- The `check_` functions refuse data of development versions that has the number of format 1, but
+  another meaning. Each runs before the node changes its log, so the version that wrote the data
+  still opens it.
+
+tests/compatibility/releases has data that each format's own commit has written.
+"""
 
 from __future__ import annotations
 
@@ -15,32 +34,11 @@ from raftify.core.types import Entry
 from raftify.errors import ConfigError, StorageError
 from raftify.settings.peers import Membership
 
-# ==================================================================================================
-"""Replays the session entries in a log of format 1 (thesis section 6.3).
+#: The lowest format number that this release opens.
+OLDEST_FORMAT: Final = 1
 
-Release 0.3 appended each repetition of a request again, and each member skipped it before `apply`.
-So a replay must make the same decisions: which request is a repetition, and which session had
-expired or had reached a limit. No caller waits for these entries, so the results are not kept.
-
-Such an entry has a header before the data for the state machine. The header has the id of the
-session, the number of the request, the lowest number whose result the caller still needed, and the
-*owner*, a hash of the caller's name. The first entry of a batch also has a *stamp*: the leader's
-wall clock, and the time since its previous stamp. The sum of these intervals is the *elapsed time*,
-by which sessions expire. Special session ids mark an entry that creates a session, one that only
-advances the clocks, and one whose data happens to begin with the prefix of the header.
-
-Example: entry 7 has request 3 of a session, so `apply` receives its data. Entry 9 has request 3
-again, and is skipped. Request 4 says that the caller needs no number below 4. This *confirms*
-request 3, which frees its *slot*.
-
-Invariants:
-
-- An entry with a context has no header. Release 0.4 gives one to all data with the prefix.
-- No session entry follows a stamp of `wire/tags.py`. So the first one ends all sessions.
-- The limits and the order of the removals are those of 0.3. With others, a replay would apply other
-  requests than the members had.
-"""
-
+#: Begins a session header of either kind.
+PREFIX: Final = b"\xc1raftify"
 
 #: The prefix; the wall clock and the interval of the stamp in microseconds, or zeros; the owner;
 #: the session id; the number of the request; the lowest pending number.
@@ -58,59 +56,78 @@ _MAX_PENDING: Final = 65_536
 _MAX_SLOTS: Final = 262_144
 #: The slots that a session takes without its requests.
 _SESSION_SLOTS: Final = 4
+#: The beginning of each header, up to the session id.
+_EARLY: Final = Struct("<8s?QQI8sQ")
+_LATER: Final = Struct("<8sQQ8sQ")
+_EARLY_HEADER_BYTES: Final = 61
+_LATER_HEADER_BYTES: Final = 56
+#: The session ids that mark an entry without a session, by their early value. Escaped data had 3.
+#: With 2, a header was invalid unless the add-on had written it. Like 1, it then had no effect.
+_ADD_ON_ID: Final = 2
+_SPECIAL_IDS: Final = {_ADD_ON_ID: 1, 3: 2}
+
+#: An early `SessionTable` has the cluster's checksum in this field, as a fixed32. A later table has
+#: a message there, so protobuf reports the early field as unknown.
+_CLUSTER_FIELD: Final = 4
+_CLUSTER_RECORD: Final = b"\x25\x01\x00\x00\x00"
+
+#: The early clock ignored a step back of at most this many seconds.
+_MAX_SKEW: Final = 60
+#: It also ignored a time before this one, because a machine without a battery starts in 1970.
+_FIRST_SET_TIME: Final = 1e9
+
+#: The first byte of the command with the correct digest, which `LeaderDigest` has replaced. It was
+#: field 5. That field is a number now, so no later command begins with this byte.
+_EARLY_DIGEST_TAG: Final = b"\x2a"
+_LEADER_DIGEST_TAG: Final = b"\x22"
+
+#: The wall clock, the owner, the session id, the number, and the lowest pending number.
+_LOST_HEADER: Final = Struct("<8xQ8x8sQQQ")
+_ID: Final = slice(32, 40)
+#: Microseconds without a request after which a session can have expired.
+_IDLE: Final = 600_000_000
+#: Microseconds within which a client sends its request after a registration or an expiry.
+_SOON: Final = 60_000_000
+
+#: The snapshots of the removed add-ons begin with one of these texts.
+_ADD_ON_TEXTS: Final = (b"raftify records ", b"raftify coordination ")
+_ADD_ON: Final = (
+    "the data belongs to the add-on for replicated objects or to the coordination service, which "
+    "raftify no longer has. Read it with the version that wrote it"
+)
 
 
-class SessionEntry(bytes):
-    """The data of a log entry that begins with a header."""
-
-    __slots__ = ()
-
-
-def has_header(entry: Entry) -> bool:
-    return not entry.context and entry.data.startswith(PREFIX)
-
-
-def data_for_apply(data: bytes) -> bytes | None:
-    """Return the part of a translated entry that `apply` can receive, or None if it has none."""
-    if len(data) < _HEADER.size or _HEADER.unpack_from(data)[3] in (_OPEN, _TICK):
-        return None
-    return data[_HEADER.size :]
-
-
-def data_for_display(entry: Entry) -> bytes | None:
-    """Like `data_for_apply`, for a tool that shows any proposal. An invalid one stays unchanged."""
-    if not has_header(entry) or len(entry.data) < _HEADER.size:
-        return entry.data
-    return data_for_apply(header_for_display(entry.data))
-
-
-@dataclass(slots=True, eq=False)
-class _Session:
-    owner: _Owner
-    #: The elapsed time of the last request or of the registration.
-    last_used: int
-    #: The requests below this number are confirmed, and are never applied again.
-    lowest_pending: int = 0
-    #: The numbers of the applied requests that are not confirmed.
-    unconfirmed: set[int] = field(default_factory=set)
-
-
-@dataclass(slots=True)
-class _Owner:
-    """The sessions of one caller. Each `OrderedDict` begins with its oldest item."""
-
-    #: The sessions that have made no request yet, by id.
-    new: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
-    #: The other sessions, in the order of their last request.
-    used: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
-    #: The slots of all these sessions and of their unconfirmed requests.
-    slots: int = 0
+# -- the sessions of format 1 ------------------------------------------------------------------
 
 
 class StoredSessions:
     """The sessions and the clocks after the applied entries. A snapshot stores them.
 
     An owner may use as many slots as remain free. Above that it loses its oldest sessions.
+
+    It replays the session entries of format 1 (thesis section 6.3). Release 0.3 appended each
+    repetition of a request again, and each member skipped it before `apply`. So a replay must make
+    the same decisions: which request is a repetition, and which session had expired or had reached
+    a limit. No caller waits for these entries, so the results are not kept.
+
+    Such an entry has a header before the data for the state machine. The header has the id of the
+    session, the number of the request, the lowest number whose result the caller still needed, and
+    the *owner*, a hash of the caller's name. The first entry of a batch also has a *stamp*: the
+    leader's wall clock, and the time since its previous stamp. The sum of these intervals is the
+    *elapsed time*, by which sessions expire. Special session ids mark an entry that creates a
+    session, one that only advances the clocks, and one whose data happens to begin with the prefix
+    of the header.
+
+    Example: entry 7 has request 3 of a session, so `apply` receives its data. Entry 9 has request 3
+    again, and is skipped. Request 4 says that the caller needs no number below 4. This *confirms*
+    request 3, which frees its *slot*.
+
+    Invariants:
+
+    - An entry with a context has no header. Release 0.4 gives one to all data with the prefix.
+    - No session entry follows a stamp of `wire/tags.py`. So the first one ends all sessions.
+    - The limits and the order of the removals are those of 0.3. With others, a replay would apply
+      other requests than the members had.
     """
 
     def __init__(self) -> None:
@@ -277,83 +294,76 @@ class StoredSessions:
             self._count_slots(session, _SESSION_SLOTS + len(numbers))
 
 
-# ==================================================================================================
-"""The stored data of earlier formats. No other folder knows their bytes.
+class SessionEntry(bytes):
+    """The data of a log entry that begins with a header."""
 
-    Format          Written by                    Difference to the next one
-    early 1         commit 54fb413d               session headers, and the command with a digest
-    1               release 0.3, commit 156cbd9c  sessions; a backup lacks the rejected entries
-    2               release 0.4, commit 8635ec50  only the number
-    3               release 0.5
-
-Data is translated where it is read, and no file is rewritten. So an upgrade needs no time and no
-disk space, and a crash cannot interrupt it. One log can have entries of all formats.
-
-    sessions.py       replays the session entries of format 1
-    early.py          translates the records of early format 1
-    lost_sessions.py  repairs a backup of format 1 that has rejected entries
-    unsupported.py    refuses the data that this release could misread
-
-tests/compatibility/releases has data that each format's own commit has written.
-"""
+    __slots__ = ()
 
 
-#: The lowest format number that this release opens.
-OLDEST_FORMAT: Final = 1
+def has_header(entry: Entry) -> bool:
+    return not entry.context and entry.data.startswith(PREFIX)
 
 
-# ==================================================================================================
-"""Translates the session headers and the internal commands of early format 1.
-
-Both kinds of format 1 have the same number, so the bytes of each record must show its kind. These
-are the positions in a session header:
-
-              prefix  flag  time   delta   cluster  owner   session id  number  lowest  end
-    early     0       8     9      17      25       29      37          45      53      61
-    format 1  0       -     8      16      -        24      32          40      48      56
-
-Only the first entry of a leader's batch has a *stamp*, which is the time, the delta and the
-cluster's checksum. The other entries have zeros there, and the bytes after them come from the
-caller. An early client could call a later leader, so these bytes do not show how the members have
-read the entry. Such an entry has the kind of the last stamp before it.
-
-Example: entry 7 has an early stamp, entry 8 has no stamp, and entry 9 has a stamp of format 1. The
-entries 7 and 8 are translated. A snapshot at index 7 records that its last stamp was early.
-
-Invariant: no early stamp follows a later one, because an early node cannot read a later log.
-"""
+def data_for_apply(data: bytes) -> bytes | None:
+    """Return the part of a translated entry that `apply` can receive, or None if it has none."""
+    if len(data) < _HEADER.size or _HEADER.unpack_from(data)[3] in (_OPEN, _TICK):
+        return None
+    return data[_HEADER.size :]
 
 
-#: Begins a session header of either kind.
-PREFIX: Final = b"\xc1raftify"
-#: The beginning of each header, up to the session id.
-_EARLY: Final = Struct("<8s?QQI8sQ")
-_LATER: Final = Struct("<8sQQ8sQ")
-_EARLY_HEADER_BYTES: Final = 61
-_LATER_HEADER_BYTES: Final = 56
-#: The session ids that mark an entry without a session, by their early value. Escaped data had 3.
-#: With 2, a header was invalid unless the add-on had written it. Like 1, it then had no effect.
-_ADD_ON_ID: Final = 2
-_SPECIAL_IDS: Final = {_ADD_ON_ID: 1, 3: 2}
+def data_for_display(entry: Entry) -> bytes | None:
+    """Like `data_for_apply`, for a tool that shows any proposal. An invalid one stays unchanged."""
+    if not has_header(entry) or len(entry.data) < _HEADER.size:
+        return entry.data
+    return data_for_apply(header_for_display(entry.data))
 
-#: An early `SessionTable` has the cluster's checksum in this field, as a fixed32. A later table has
-#: a message there, so protobuf reports the early field as unknown.
-_CLUSTER_FIELD: Final = 4
-_CLUSTER_RECORD: Final = b"\x25\x01\x00\x00\x00"
 
-#: The early clock ignored a step back of at most this many seconds.
-_MAX_SKEW: Final = 60
-#: It also ignored a time before this one, because a machine without a battery starts in 1970.
-_FIRST_SET_TIME: Final = 1e9
+@dataclass(slots=True, eq=False)
+class _Session:
+    owner: _Owner
+    #: The elapsed time of the last request or of the registration.
+    last_used: int
+    #: The requests below this number are confirmed, and are never applied again.
+    lowest_pending: int = 0
+    #: The numbers of the applied requests that are not confirmed.
+    unconfirmed: set[int] = field(default_factory=set)
 
-#: The first byte of the command with the correct digest, which `LeaderDigest` has replaced. It was
-#: field 5. That field is a number now, so no later command begins with this byte.
-_EARLY_DIGEST_TAG: Final = b"\x2a"
-_LEADER_DIGEST_TAG: Final = b"\x22"
+
+@dataclass(slots=True)
+class _Owner:
+    """The sessions of one caller. Each `OrderedDict` begins with its oldest item."""
+
+    #: The sessions that have made no request yet, by id.
+    new: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
+    #: The other sessions, in the order of their last request.
+    used: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
+    #: The slots of all these sessions and of their unconfirmed requests.
+    slots: int = 0
+
+
+# -- early format 1 ----------------------------------------------------------------------------
 
 
 class EarlyHeaders:
-    """Translates the session headers of one log. It must get all of them, in their order."""
+    """Translates the session headers of one log. It must get all of them, in their order.
+
+    Both kinds of format 1 have the same number, so the bytes of each record must show its kind.
+    These are the positions in a session header:
+
+                  prefix  flag  time   delta   cluster  owner   session id  number  lowest  end
+        early     0       8     9      17      25       29      37          45      53      61
+        format 1  0       -     8      16      -        24      32          40      48      56
+
+    Only the first entry of a leader's batch has a *stamp*, which is the time, the delta and the
+    cluster's checksum. The other entries have zeros there, and the bytes after them come from the
+    caller. An early client could call a later leader, so these bytes do not show how the members
+    have read the entry. Such an entry has the kind of the last stamp before it.
+
+    Example: entry 7 has an early stamp, entry 8 has no stamp, and entry 9 has a stamp of format 1.
+    The entries 7 and 8 are translated. A snapshot at index 7 records that its last stamp was early.
+
+    Invariant: no early stamp follows a later one, because an early node cannot read a later log.
+    """
 
     def __init__(self) -> None:
         #: True if the last stamp was early.
@@ -436,58 +446,27 @@ def _was_ignored(time: float, last_time: float) -> bool:
     return last_time - _MAX_SKEW <= time < last_time or time < _FIRST_SET_TIME <= last_time
 
 
-# ==================================================================================================
-"""Finds the requests that a replay of a backup of format 1 would lose, and keeps them.
-
-Such a backup has an empty entry in the place of each rejected one. If that entry had a stamp, a
-replay lacks its time. The id of a session is a hash of the clocks at its registration. So each
-later session gets another id in the replay, and all its requests seem to have expired.
-
-The lost times cannot be computed. So the restore removes the repetitions of these sessions itself,
-and turns their other requests into entries without a session.
-
-Some sessions had really expired, and their requests had no effect. The client of 0.3 then
-registered again at once, and sent the same number and data. For example, entry 20 has request 7 of
-session A. Entry 21 registers a session, and entry 22 has the same request 7 in session B. A is not
-seen again. So A had expired, and only entry 22 counts.
-
-One case is ambiguous: A can also be a new session whose first seven requests were rejected. If that
-many entries are empty after a registration of the last minute, entry 20 counts, too.
-"""
-
-
-#: The wall clock, the owner, the session id, the number, and the lowest pending number.
-_LOST_HEADER: Final = Struct("<8xQ8x8sQQQ")
-_ID: Final = slice(32, 40)
-#: Microseconds without a request after which a session can have expired.
-_IDLE: Final = 600_000_000
-#: Microseconds within which a client sends its request after a registration or an expiry.
-_SOON: Final = 60_000_000
-
-
-@dataclass(slots=True)
-class _LostSession:
-    first_index: int
-    #: The wall clock at its last request, and the lowest pending number in that request.
-    time: int = 0
-    lowest: int = 0
-    #: The numbers of its requests.
-    numbers: set[int] = field(default_factory=set)
-    #: The index of the first request that has found it expired.
-    expired_at: float = math.inf
-
-
-class _Suspect(NamedTuple):
-    """A request that can have found its session expired."""
-
-    entry_index: int
-    time: int
-    lowest: int
-    session: _LostSession
+# -- backups of format 1 -----------------------------------------------------------------------
 
 
 class LostSessions:
     """Gets all entries of a backup with `read`. Then `repair` corrects each of them.
+
+    It keeps the requests that a replay of a backup of format 1 would lose. Such a backup has an
+    empty entry in the place of each rejected one. If that entry had a stamp, a replay lacks its
+    time. The id of a session is a hash of the clocks at its registration. So each later session
+    gets another id in the replay, and all its requests seem to have expired.
+
+    The lost times cannot be computed. So the restore removes the repetitions of these sessions
+    itself, and turns their other requests into entries without a session.
+
+    Some sessions had really expired, and their requests had no effect. The client of 0.3 then
+    registered again at once, and sent the same number and data. For example, entry 20 has request 7
+    of session A. Entry 21 registers a session, and entry 22 has the same request 7 in session B. A
+    is not seen again. So A had expired, and only entry 22 counts.
+
+    One case is ambiguous: A can also be a new session whose first seven requests were rejected. If
+    that many entries are empty after a registration of the last minute, entry 20 counts, too.
 
     Args:
         stored_ids: the sessions in the backup's snapshot.
@@ -573,23 +552,32 @@ class LostSessions:
         return Entry(term=entry.term, index=entry.index, data=data)
 
 
+@dataclass(slots=True)
+class _LostSession:
+    first_index: int
+    #: The wall clock at its last request, and the lowest pending number in that request.
+    time: int = 0
+    lowest: int = 0
+    #: The numbers of its requests.
+    numbers: set[int] = field(default_factory=set)
+    #: The index of the first request that has found it expired.
+    expired_at: float = math.inf
+
+
+class _Suspect(NamedTuple):
+    """A request that can have found its session expired."""
+
+    entry_index: int
+    time: int
+    lowest: int
+    session: _LostSession
+
+
 def _has_header(entry: Entry) -> bool:
     return entry.data.startswith(PREFIX) and len(entry.data) >= _LOST_HEADER.size
 
 
-# ==================================================================================================
-"""Refuses data of development versions that has the number of format 1, but another meaning.
-
-Each check runs before the node changes its log, so the version that wrote the data still opens it.
-"""
-
-
-#: The snapshots of the removed add-ons begin with one of these texts.
-_ADD_ON_TEXTS: Final = (b"raftify records ", b"raftify coordination ")
-_ADD_ON: Final = (
-    "the data belongs to the add-on for replicated objects or to the coordination service, which "
-    "raftify no longer has. Read it with the version that wrote it"
-)
+# -- refused data ------------------------------------------------------------------------------
 
 
 def check_not_rocksdb(path: Path) -> None:

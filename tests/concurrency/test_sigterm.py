@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from raftify.concurrency.process import subprocess_environment
+from raftify.testing.suites.child_process import subprocess_environment
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until, without_fork_notices
 

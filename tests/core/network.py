@@ -15,7 +15,6 @@ from raftify.core.config import RaftConfig
 from raftify.core.raft_core import RaftCore
 from raftify.core.raft_log import RaftLog
 from raftify.core.raw_node import RawNode, SnapshotStatus
-from raftify.core.read_only import ReadState
 from raftify.core.ready import LightReady, Ready
 from raftify.core.types import (
     NO_LIMIT,
@@ -25,6 +24,7 @@ from raftify.core.types import (
     HardState,
     Message,
     MessageType,
+    ReadState,
     Role,
     Snapshot,
     SnapshotMetadata,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from raftify.core.read_only import ReadState
 from raftify.core.ready import Ready
 from raftify.core.types import (
     ConfState,
@@ -11,6 +10,7 @@ from raftify.core.types import (
     HardState,
     Message,
     MessageType,
+    ReadState,
     Role,
     Snapshot,
     SnapshotMetadata,

@@ -6,8 +6,7 @@ import pytest
 
 from raftify.core.progress import ProgressState
 from raftify.core.raw_node import RawNode
-from raftify.core.read_only import ReadState
-from raftify.core.types import Entry, EntryType, Message, MessageType, Role
+from raftify.core.types import Entry, EntryType, Message, MessageType, ReadState, Role
 from tests.core.network import (
     acknowledge_append,
     all_entries,

@@ -7,9 +7,17 @@ from typing import Any
 import pytest
 
 from raftify.core.config import ReadOnlyOption
+from raftify.core.raft_core import ReadOnly
 from raftify.core.raw_node import RawNode
-from raftify.core.read_only import ReadOnly, ReadState
-from raftify.core.types import ConfChange, ConfChangeType, Entry, Message, MessageType, Role
+from raftify.core.types import (
+    ConfChange,
+    ConfChangeType,
+    Entry,
+    Message,
+    MessageType,
+    ReadState,
+    Role,
+)
 from tests.core.network import (
     Network,
     acknowledge_append,

@@ -28,7 +28,6 @@ from raftify import (
     create_client,
 )
 from raftify.api.watch import NodeMonitor
-from raftify.concurrency.process import subprocess_environment
 from raftify.errors import (
     AddressInUse,
     ConfigError,
@@ -40,6 +39,7 @@ from raftify.monitoring import export_metrics, serve_http
 from raftify.monitoring.diagnosis import derive_status
 from raftify.monitoring.poller import ClusterPoller
 from raftify.settings.tls import generate_secret
+from raftify.testing.suites.child_process import subprocess_environment
 from raftify.transport.connection.authority import Authority
 from raftify.transport.latency import Latencies
 from tests.support import certificates

@@ -19,7 +19,7 @@ from typing import IO, Any
 import pytest
 
 from examples.support.children import LINE_BYTES, TOP
-from raftify.concurrency.process import subprocess_environment
+from raftify.testing.suites.child_process import subprocess_environment
 from tests.support.forked_python import PYTHON
 from tests.support.linux import pidfd_open
 from tests.support.ports import free_address

@@ -2,7 +2,7 @@
 
 The type hints only name the classes. The type of each value decides how it is written. Decoding by
 the hints would silently change ordinary states: an `int` in a field for floats, a subclass, or the
-zone of a time. `state_machine/changes.py` defines the *parts* of a value.
+zone of a time. `state_machine/values.py` defines the *parts* of a value.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from types import MemberDescriptorType, NoneType, UnionType
 from typing import Annotated, Any, Final, cast, get_args, get_origin, get_type_hints, is_typeddict
 
 from raftify.errors import ConfigError
-from raftify.state_machine.changes import (
+from raftify.state_machine.values import (
     COLLECTIONS,
     CONVERSIONS,
     FIELDS_SET,
     IMMUTABLE,
     PLAIN,
     generic_origin,
+    is_field_info,
     is_marker,
     is_model,
     library_attributes,
     model_hints,
 )
-from raftify.state_machine.encoding.twins import is_field_info
 
 _LOCAL_ADVICE: Final = "If it is no state, keep it in `local_attributes` of the state machine"
 #: Since pydantic 2.10, a `default_factory` can take the other fields as its argument.

@@ -2,7 +2,7 @@
 
 The members cannot choose the items of a dict by their position, because its order can differ
 without any harm. To choose by a hash, each member would have to read all keys. So the leader names
-the parts, and the members look them up. `parts.py` defines parts, steps and outlines.
+the parts, and the members look them up. `StateParts` defines parts, steps and outlines.
 
 Example: `[0, "accounts", 1, "ann", 1, "bob"]` names three parts, each by its parent and a step.
 Part 0 is always the state itself, part 1 is its field `accounts`, and the parts 2 and 3 are items
@@ -34,7 +34,9 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raftify.errors.arguments import plain_number
-from raftify.state_machine.changes import (
+from raftify.state_machine.dataclass.classes import StateClasses, constant_defaults
+from raftify.state_machine.dataclass.snapshot import StateText
+from raftify.state_machine.values import (
     COLLECTIONS,
     CONVERSIONS,
     FIELDS_SET,
@@ -43,8 +45,6 @@ from raftify.state_machine.changes import (
     create_model,
     is_model,
 )
-from raftify.state_machine.dataclass.classes import StateClasses, constant_defaults
-from raftify.state_machine.dataclass.snapshot import StateText
 
 #: The limits for `StateParts.work` in the two halves of a sample.
 _RECENT_WORK: Final = 2_000
@@ -59,43 +59,20 @@ _NEWEST_ITEMS: Final = 32
 #: The leader copies this many keys of a collection at once, for many samples.
 _COPIED_KEYS: Final = 50_000
 
-
-@dataclass(slots=True)
-class _Place:
-    """A large value that the round is visiting."""
-
-    #: It leads to the value from that of the previous place. None for the state itself.
-    step: Any
-    #: The items before this position are not visited yet.
-    position: int
-    #: The steps to the last of these items, as a stack.
-    steps: list[Any]
-
-
-class _Part(NamedTuple):
-    number: int
-    value: Any
-    is_large: bool
-
-
-class _Choice:
-    """The parts of a sample that the leader is choosing."""
-
-    def __init__(self, parts: StateParts, state: object) -> None:
-        self.parts = parts
-        self.root = _Part(0, state, is_large=True)
-        self.texts: list[str] = []
-
-    def add(self, parent: _Part, step: Any) -> _Part:
-        """Add the item to which `step` leads from `parent`, and count the work of a member."""
-        parts = self.parts
-        text = f"{parent.number},{json.dumps(parts.encode_step(step))}"
-        parts.work += _STEP_WORK + len(text) // _BYTES_PER_WORK
-        if len(text) > _MAX_STEP_BYTES:
-            return _Part(parent.number, MISSING, is_large=False)
-        self.texts.append(text)
-        value = parts.item(parent.value, step)
-        return _Part(len(self.texts), value, parts.outline(value)[1])
+#: The result of a step that leads to no item.
+MISSING: Final = object()
+#: A value with more items, or with a longer text, is large.
+_MAX_ITEMS: Final = 100
+_MAX_TEXT: Final = 1_000
+#: The text of a longer string is its hash.
+_SHORT_STRING: Final = 200
+_PIECE: Final = 16_384
+#: These take about as long as the text of one number, which is the unit of `StateParts.work`.
+_HASHED_CHARACTERS: Final = 200
+_SKIPPED_KEYS: Final = 100
+_SKIPPED_IN_DEQUE: Final = 2_000
+_UNORDERED: Final = frozenset({set, frozenset, dict, Counter})
+_CONVERSIONS_BY_NAME: Final = {kind.__name__: each for kind, each in CONVERSIONS.items()}
 
 
 class StateSampler:
@@ -190,49 +167,63 @@ def _recent_steps(parts: StateParts, value: Any, named: Iterable[object]) -> Seq
     return [*dict.fromkeys([*found, *newest[::-1]])]
 
 
-# ==================================================================================================
-"""StateParts: divides a state of dataclasses into parts, each of which is quick to read.
+@dataclass(slots=True)
+class _Place:
+    """A large value that the round is visiting."""
 
-A value is *small* if its text is short. Otherwise it is *large*, and each of its items is reached
-by a *step*: the name of a field, a key of a dict or a set, or a position in a sequence. The items
-of a long string are its pieces.
-
-The *outline* of a small value is its text. A large collection has only its type and its length, and
-a large dataclass has that for each large field. Example: with 5,000 accounts, the outline of a bank
-is `(accounts=dict5000,fee=2)`. The steps "accounts" and "ann" lead to `Account(cents=5)`. The
-outlines of all parts together contain the whole state, except the order of a large `OrderedDict`.
-
-Invariants:
-
-- The cost of an outline does not depend on the size of the value.
-- An outline does not depend on the order of a dict or a set, or on the sharing of objects. It omits
-  each field that has its default, so a release that adds such a field keeps all outlines.
-- Members with different releases of raftify compare outlines, so they must not change.
-"""
+    #: It leads to the value from that of the previous place. None for the state itself.
+    step: Any
+    #: The items before this position are not visited yet.
+    position: int
+    #: The steps to the last of these items, as a stack.
+    steps: list[Any]
 
 
-#: The result of a step that leads to no item.
-MISSING: Final = object()
-#: A value with more items, or with a longer text, is large.
-_MAX_ITEMS: Final = 100
-_MAX_TEXT: Final = 1_000
-#: The text of a longer string is its hash.
-_SHORT_STRING: Final = 200
-_PIECE: Final = 16_384
-#: These take about as long as the text of one number, which is the unit of `StateParts.work`.
-_HASHED_CHARACTERS: Final = 200
-_SKIPPED_KEYS: Final = 100
-_SKIPPED_IN_DEQUE: Final = 2_000
-_UNORDERED: Final = frozenset({set, frozenset, dict, Counter})
-_CONVERSIONS_BY_NAME: Final = {kind.__name__: each for kind, each in CONVERSIONS.items()}
+class _Part(NamedTuple):
+    number: int
+    value: Any
+    is_large: bool
 
 
-class _Large(Exception):
-    """The value, or a value in it, is large."""
+class _Choice:
+    """The parts of a sample that the leader is choosing."""
+
+    def __init__(self, parts: StateParts, state: object) -> None:
+        self.parts = parts
+        self.root = _Part(0, state, is_large=True)
+        self.texts: list[str] = []
+
+    def add(self, parent: _Part, step: Any) -> _Part:
+        """Add the item to which `step` leads from `parent`, and count the work of a member."""
+        parts = self.parts
+        text = f"{parent.number},{json.dumps(parts.encode_step(step))}"
+        parts.work += _STEP_WORK + len(text) // _BYTES_PER_WORK
+        if len(text) > _MAX_STEP_BYTES:
+            return _Part(parent.number, MISSING, is_large=False)
+        self.texts.append(text)
+        value = parts.item(parent.value, step)
+        return _Part(len(self.texts), value, parts.outline(value)[1])
 
 
 class StateParts:
-    """Reads the parts of a state.
+    """Divides a state into parts, each of which is quick to read.
+
+    A value is *small* if its text is short. Otherwise it is *large*, and each of its items is
+    reached by a *step*: the name of a field, a key of a dict or a set, or a position in a sequence.
+    The items of a long string are its pieces.
+
+    The *outline* of a small value is its text. A large collection has only its type and its length,
+    and a large dataclass has that for each large field. Example: with 5,000 accounts, the outline
+    of a bank is `(accounts=dict5000,fee=2)`. The steps "accounts" and "ann" lead to
+    `Account(cents=5)`. The outlines of all parts together contain the whole state, except the order
+    of a large `OrderedDict`.
+
+    Invariants:
+
+    - The cost of an outline does not depend on the size of the value.
+    - An outline does not depend on the order of a dict or a set, or on the sharing of objects. It
+      omits each field that has its default, so a release that adds such a field keeps all outlines.
+    - Members with different releases of raftify compare outlines, so they must not change.
 
     Attributes:
         work: an estimate of the time of all calls so far. Only the leader's choice depends on it.
@@ -415,3 +406,7 @@ def _limited(texts: Iterator[str]) -> list[str]:
         if length > _MAX_TEXT:
             raise _Large
     return found
+
+
+class _Large(Exception):
+    """The value, or a value in it, is large."""

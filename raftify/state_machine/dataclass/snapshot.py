@@ -1,4 +1,7 @@
-"""Writes and reads the snapshot of a state of dataclasses. It has lines of JSON:
+"""The two written forms of a state of dataclasses: its snapshot, and its text for comparisons.
+
+`StateText` gives the text. A snapshot needs it for the defaults of its fields, and has lines of
+JSON:
 
     {"format":1,"classes":{"":{"accounts":"dict0()"},"Account":{"owner":null,"cents":"0"}}}
     ["a","Ann",5,["Account",2],"b",[0],["dict",4],["",1]]
@@ -30,7 +33,8 @@ from zlib import crc32
 
 from raftify.errors import ConfigError, UnsupportedSnapshot
 from raftify.errors.arguments import plain_number
-from raftify.state_machine.changes import (
+from raftify.state_machine.dataclass.classes import StateClasses, Unknown, constant_defaults
+from raftify.state_machine.values import (
     COLLECTIONS,
     CONVERSIONS,
     FIELDS_SET,
@@ -40,7 +44,6 @@ from raftify.state_machine.changes import (
     create_model,
     is_model,
 )
-from raftify.state_machine.dataclass.classes import StateClasses, Unknown, constant_defaults
 
 _FORMAT: Final = 1
 _MAX_DEPTH: Final = 100
@@ -48,6 +51,14 @@ _MAX_DEPTH: Final = 100
 _LINE_VALUES: Final = 10_000
 _LINE_CHARACTERS: Final = 1 << 20
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))
+
+#: A sample has about this many items of a collection. Nested collections share that number.
+_SAMPLE_ITEMS: Final = 2_000
+_MIN_SAMPLE_ITEMS: Final = 16
+_ALL_ITEMS: Final = sys.maxsize
+_LONG_TEXT: Final = 1_000
+_SETS: Final = frozenset({set, frozenset})
+_UNORDERED: Final = _SETS | {dict, Counter}
 
 
 class _Refusal(Exception):
@@ -235,33 +246,23 @@ class _Reader:
         return join
 
 
-# ==================================================================================================
-"""StateText: a text of a state of dataclasses that is equal for equal states, in each release.
-
-Example: `Account("ann", cents=0, tags={"b", "a"})` becomes
-`Account(owner='ann',tags=set2('a','b'))`. The text omits each field that has its default, and sorts
-the fields. So a release that adds such a field keeps the text. Members with different releases of
-raftify compare it, so it must not change.
-
-A *sample* is the text with only some items of each large collection, and its length. Each digest
-chooses other items. So it finds a widespread difference at once, and a single one after some time.
-
-A long text is replaced by its hash, which is computed once for each object. Otherwise the text
-would repeat a shared object for each path to it, and that number can grow exponentially.
-"""
-
-
-#: A sample has about this many items of a collection. Nested collections share that number.
-_SAMPLE_ITEMS: Final = 2_000
-_MIN_SAMPLE_ITEMS: Final = 16
-_ALL_ITEMS: Final = sys.maxsize
-_LONG_TEXT: Final = 1_000
-_SETS: Final = frozenset({set, frozenset})
-_UNORDERED: Final = _SETS | {dict, Counter}
-
-
 class StateText:
-    """Converts values to texts. With `keeps_order`, a dict keeps its order, and none is hashed."""
+    """Converts values to texts. With `keeps_order`, a dict keeps its order, and none is hashed.
+
+    Equal states have equal texts, in each release.
+
+    Example: `Account("ann", cents=0, tags={"b", "a"})` becomes
+    `Account(owner='ann',tags=set2('a','b'))`. The text omits each field that has its default, and
+    sorts the fields. So a release that adds such a field keeps the text. Members with different
+    releases of raftify compare it, so it must not change.
+
+    A *sample* is the text with only some items of each large collection, and its length. Each
+    digest chooses other items. So it finds a widespread difference at once, and a single one after
+    some time.
+
+    A long text is replaced by its hash, which is computed once for each object. Otherwise the text
+    would repeat a shared object for each path to it, and that number can grow exponentially.
+    """
 
     def __init__(self, classes: StateClasses, *, keeps_order: bool = False) -> None:
         self._classes = classes

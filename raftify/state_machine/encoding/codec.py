@@ -1,4 +1,6 @@
-"""The default encoding of a log entry that is a dataclass or a pydantic model.
+"""The default encoding of entries, of their results and of their rejections.
+
+An entry that is a dataclass or a pydantic model becomes JSON:
 
     {"Set":{"key":"a","ttl":0},"$defaults":["ttl"]}
 
@@ -9,7 +11,7 @@ above, but not with a `ttl` of 5. Release 2 reads an entry of release 1 with a `
 
 Invariants:
 
-- An entry is encoded only if its data gives values with the same meaning (`values.py`).
+- An entry is encoded only if its data gives values with the same meaning (`schema.py`).
 - A reader ignores an unknown field only if `$defaults` names it. It takes a missing field only from
   a constant default. Each other field of its entry has the value that the data has, in any
   spelling.
@@ -20,12 +22,15 @@ Invariants:
 - The writer and the leader limit the number of values, because their check blocks the event loop.
   Plain numbers and texts in a list do not count, because they need no Python code. A member that
   applies an entry has no limit: its release can add further fields.
-- An outline (`outlines.py`) and `flat_defaults` only save time. A `SchemaCheck` finds the same
+- An outline (`fields.py`) and `flat_defaults` only save time. A `SchemaCheck` finds the same
   fields and defaults, except that it also takes `0.0` or `false` for a default of `0`.
-- Only data that msgspec has refused is read with number texts (`values.py`). So these texts do not
+- Only data that msgspec has refused is read with number texts (`schema.py`). So these texts do not
   change the meaning of any other data.
 - Only writers and the leader check the bounds of a model, because an old log can violate them.
 - If a class has a twin (`twins.py`), all checks see the twin. Only their result is unpacked.
+
+A result has only the JSON of its value (`json_result_codec`). A subclass of RejectEntry travels as
+its `_Details`, and arrives at the caller as itself.
 """
 
 from __future__ import annotations
@@ -97,6 +102,12 @@ _OTHER_BYTES: Final = bytes({*range(256)} - {*b'":[]{}'})
 _encode = msgspec.json.Encoder().encode
 _decode_parts = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_names = msgspec.json.Decoder(list[str]).decode
+
+#: The details of a rejection must fit into the trailing metadata of gRPC, beside the message.
+_MAX_DETAILS_BYTES: Final = 2_500
+#: Longer `args`, or those with other types or with control characters, are replaced by the message.
+_MAX_ARGS_BYTES: Final = 1_000
+_ARG_TYPES: Final = (str, int, bool, type(None))
 
 
 @dataclass(frozen=True, slots=True)
@@ -723,38 +734,34 @@ def _classes_of(base: type | UnionType) -> list[type]:
     return list(filter(is_record, found.values()))
 
 
-# ==================================================================================================
-"""Lets a subclass of RejectEntry arrive at the caller as itself, with its attributes.
-
-Inside raftify, a rejection is always a plain RejectEntry, or a QueryFailed. It carries its
-*details* as bytes, which a member passes on unread. Only the call of the program turns them into an
-object. So a relay needs no class, and no code of raftify handles an exception of the program.
-
-Example: `raise SoldOut("no tea", left=2)`, with `class SoldOut(ShopError)`, has these details:
-
-    {"classes": ["shop.SoldOut", "SoldOut", "shop.ShopError", "ShopError"],
-     "args": ["no tea"], "attributes": {"left": 2}}
-
-The caller takes the first name that fits exactly one of its classes. The short name finds a class
-that has moved, or that is in `__main__`. The member omits it if it has two classes with that name.
-
-Invariants:
-
-- Only a subclass of RejectEntry that the caller has already imported can arrive. Its `__init__` and
-  its properties do not run. The caller's type hints decide how an attribute is decoded.
-- An attribute arrives with its meaning. Otherwise the caller gets a base class, with a note.
-"""
-
-
-#: The details must fit into the trailing metadata of a gRPC call, beside the message.
-_MAX_BYTES: Final = 2_500
-#: Longer `args`, or those with other types or with control characters, are replaced by the message.
-_MAX_ARGS_BYTES: Final = 1_000
-_ARG_TYPES: Final = (str, int, bool, type(None))
+# -- rejections --------------------------------------------------------------------------------
 
 
 @dataclass
 class _Details:
+    """The class and the attributes of a RejectEntry.
+
+    Inside raftify, a rejection is always a plain RejectEntry, or a QueryFailed. It carries its
+    *details* as bytes, which a member passes on unread. Only the call of the program turns them
+    into an object. So a relay needs no class, and no code of raftify handles an exception of the
+    program.
+
+    Example: `raise SoldOut("no tea", left=2)`, with `class SoldOut(ShopError)`, has these details:
+
+        {"classes": ["shop.SoldOut", "SoldOut", "shop.ShopError", "ShopError"],
+         "args": ["no tea"], "attributes": {"left": 2}}
+
+    The caller takes the first name that fits exactly one of its classes. The short name finds a
+    class that has moved, or that is in `__main__`. The member omits it if it has two classes with
+    that name.
+
+    Invariants:
+
+    - Only a subclass of RejectEntry that the caller has already imported can arrive. Its `__init__`
+      and its properties do not run. The caller's type hints decide how an attribute is decoded.
+    - An attribute arrives with its meaning. Otherwise the caller gets a base class, with a note.
+    """
+
     classes: list[str] = field(default_factory=list)
     args: list[str | int | bool | None] = field(default_factory=list)
     attributes: dict[str, msgspec.Raw] = field(default_factory=dict)
@@ -770,9 +777,9 @@ def encode_details(error: RejectEntry) -> bytes:
         names = [*vars(error), *_field_names(kind), *_used_slots(error)]
         attributes = {name: _encode_attribute(error, name) for name in names if _is_attribute(name)}
         details = _Details(_names_of(kind), _args_of(error) or [message], attributes)
-        if len(data := msgspec.json.encode(details)) <= _MAX_BYTES:
+        if len(data := msgspec.json.encode(details)) <= _MAX_DETAILS_BYTES:
             return data
-        problem = f"it has {len(data)} bytes as JSON, and the limit is {_MAX_BYTES}"
+        problem = f"it has {len(data)} bytes as JSON, and the limit is {_MAX_DETAILS_BYTES}"
     except Exception as cause:  # noqa: BLE001 - the entry is rejected, whatever its hints raise
         problem = str(cause)
     problem = short_line(f"the member could not send its {kind.__name__}: {problem}", 400)

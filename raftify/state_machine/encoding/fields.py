@@ -1,4 +1,26 @@
-"""Checks and completes the fields of an entry, and keeps the zones of its times."""
+"""Lets msgspec do two things with the fields of an entry that it cannot do by the class alone.
+
+Both follow the schema of the class. An `Outline` checks the names of the fields, and adds the
+missing ones. `encode_with_zones` and `TextDecoder` let a time keep its zone.
+
+msgspec writes only the offset of a time. A week after 09:00 in Berlin could then be 10:00 in a
+node, and 09:00 in a unit test. So the name of the zone follows the offset, as in RFC 9557:
+
+    "2027-03-22T09:00:00+01:00[Europe/Berlin]"
+
+msgspec cannot read or write this text. But it passes time objects through its conversions to and
+from plain Python values, so this module replaces the times in those.
+
+The decoder can replace the number texts of `schema.py` in the same way. msgspec would read them
+without `strict`, but it would then also read the bytes "1234" of `bytes | int` as a number.
+
+Invariants:
+
+- A time without a `ZoneInfo` has msgspec's own JSON, and a text without a zone gets none.
+- The clock and the offset come from the text, so the instant does not depend on a zone database.
+  A machine that lacks the zone, or has another offset for that clock, cannot decode the entry.
+- Only the schema says that a text is a time or a number. A `str` can have the same text.
+"""
 
 from __future__ import annotations
 
@@ -36,46 +58,20 @@ from raftify.state_machine.encoding.schema import (
     to_plain_values,
 )
 
-# ==================================================================================================
-"""Checks and completes the fields of an entry with msgspec alone.
-
-A `SchemaCheck` can read any entry, but needs Python code for each field, and costs several times as
-much as the decoding. An *outline* is a `msgspec.Struct` for each record of the schema. Its other
-values stay JSON, so msgspec only skips them. With `note: str = ""` in the class of a line:
-
-    {"lines": [{"count": 1}]}     becomes     {"lines":[{"count":1,"note":""}]}
-
-Invariants:
-
-- JSON fits an outline only if it has no unknown field, and lacks only constant defaults. A
-  `SchemaCheck` decides about all other JSON, and describes its mistake.
-- An outline writes the fields in the same order as the class.
-- An outline checks no other value. The decoder of the entry's class does that.
-- It adds no field to a model, because that field would count as set.
-"""
-
-
 #: The key beside the class of an entry that names the fields with their default.
 DEFAULTS: Final = "$defaults"
 
 _encode = msgspec.json.Encoder().encode
 
+_TIMES: Final = (datetime, time)
+#: The scalars that plain JSON values do not describe. A `float` would lose digits of a `Decimal`.
+_SPECIAL: Final = TIME_TYPES | {"decimal"}
+_ZONE_SUFFIX: Final = re.compile(rb':\d\d(\.\d{1,9})?\[[^"\[]*\]"')
 
-class _NoOutline(Exception):
-    """Only a `SchemaCheck` can read this schema."""
+_decode = msgspec.json.Decoder().decode
 
 
-@dataclass(slots=True)
-class _Part:
-    """A field that can have its default, or that contains such a field."""
-
-    path: str
-    get: Callable[[Any], Any]
-    default: Any
-    #: The containers around its records, from the outside: `list` or `dict`.
-    containers: list[type]
-    #: The parts of each class of these records.
-    inner: dict[type, list[_Part]]
+# -- outlines ----------------------------------------------------------------------------------
 
 
 def outline_of(kind: type) -> Outline | None:
@@ -86,7 +82,23 @@ def outline_of(kind: type) -> Outline | None:
 
 
 class Outline:
-    """The outline of one entry class."""
+    """The outline of one entry class.
+
+    A `SchemaCheck` can read any entry, but needs Python code for each field, and costs several
+    times as much as the decoding. An *outline* is a `msgspec.Struct` for each record of the schema.
+    Its other values stay JSON, so msgspec only skips them. With `note: str = ""` in the class of a
+    line:
+
+        {"lines": [{"count": 1}]}     becomes     {"lines":[{"count":1,"note":""}]}
+
+    Invariants:
+
+    - JSON fits an outline only if it has no unknown field, and lacks only constant defaults. A
+      `SchemaCheck` decides about all other JSON, and describes its mistake.
+    - An outline writes the fields in the same order as the class.
+    - An outline checks no other value. The decoder of the entry's class does that.
+    - It adds no field to a model, because that field would count as set.
+    """
 
     def __init__(self, kind: type) -> None:
         self._schema = schema_of(kind)
@@ -177,6 +189,23 @@ class Outline:
         return msgspec.json.decode(_encode(field.default), type=hint)
 
 
+class _NoOutline(Exception):
+    """Only a `SchemaCheck` can read this schema."""
+
+
+@dataclass(slots=True)
+class _Part:
+    """A field that can have its default, or that contains such a field."""
+
+    path: str
+    get: Callable[[Any], Any]
+    default: Any
+    #: The containers around its records, from the outside: `list` or `dict`.
+    containers: list[type]
+    #: The parts of each class of these records.
+    inner: dict[type, list[_Part]]
+
+
 def _declaration(name: str, field: Field, default: Any) -> Any:
     """Return the declaration of a field that gets `default` if it is missing."""
     if field.is_optional or isinstance(default, Raw):
@@ -209,35 +238,7 @@ def _records_in(column: list[Any], containers: list[type]) -> list[Any]:
     return [*values]
 
 
-# ==================================================================================================
-"""Lets a time in an entry or a query keep its zone.
-
-msgspec writes only the offset. A week after 09:00 in Berlin could then be 10:00 in a node, and
-09:00 in a unit test. So the name of the zone follows the offset, as in RFC 9557:
-
-    "2027-03-22T09:00:00+01:00[Europe/Berlin]"
-
-msgspec cannot read or write this text. But it passes time objects through its conversions to and
-from plain Python values, so this module replaces the times in those.
-
-The decoder can replace the number texts of `values.py` in the same way. msgspec would read them
-without `strict`, but it would then also read the bytes "1234" of `bytes | int` as a number.
-
-Invariants:
-
-- A time without a `ZoneInfo` has msgspec's own JSON, and a text without a zone gets none.
-- The clock and the offset come from the text, so the instant does not depend on a zone database.
-  A machine that lacks the zone, or has another offset for that clock, cannot decode the entry.
-- Only the schema says that a text is a time or a number. A `str` can have the same text.
-"""
-
-
-_TIMES: Final = (datetime, time)
-#: The scalars that plain JSON values do not describe. A `float` would lose digits of a `Decimal`.
-_SPECIAL: Final = TIME_TYPES | {"decimal"}
-_ZONE_SUFFIX: Final = re.compile(rb':\d\d(\.\d{1,9})?\[[^"\[]*\]"')
-
-_decode = msgspec.json.Decoder().decode
+# -- zones and number texts --------------------------------------------------------------------
 
 
 class ZoneError(ValueError):

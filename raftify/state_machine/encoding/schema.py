@@ -16,6 +16,9 @@ check handles all values of one field together, as a *column*: for example, each
 points. So it needs little Python code for each value.
 
 A schema does not describe constraints such as a maximum, or the checks in `__post_init__`.
+
+`meaning_of` returns the meaning of a Python value. With it, a writer checks that its value has the
+same meaning after the way through JSON.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ _QUICK: Final = _ONE_SPELLING | {"float"}
 #: A longer array of them is decoded with one call, and only if the check needs its items.
 _LONG_BYTES: Final = 1_000
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
-#: The text of these types can end with a zone; see `zones.py`.
+#: The text of these types can end with a zone; see `fields.py`.
 TIME_TYPES: Final = frozenset({"datetime", "time"})
 #: The field that names the class of a value in a union of dataclasses or models.
 TAG: Final = "$class"
@@ -83,6 +86,15 @@ _encode_sorted = msgspec.json.Encoder(order="deterministic").encode
 #: Keeps the text of each fraction. A `float` would lose the digits of a `Decimal`.
 decode_exactly = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 _decode_level = msgspec.json.Decoder(list[msgspec.Raw] | dict[str, msgspec.Raw]).decode
+
+#: `==` compares the meaning of these types.
+PLAIN: Final = frozenset({NoneType, bool, int, float, str, bytes, Decimal, UUID, date, timedelta})
+#: The text in JSON for each float that is not finite, by its `str`.
+NUMBER_TEXTS: Final = {"inf": "Infinity", "-inf": "-Infinity", "nan": "NaN"}
+#: The meaning of NaN, which is not equal to itself.
+_NAN: Final = object()
+_TIMES: Final = (datetime, time)
+_COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
 
 
 class Shape(Struct, omit_defaults=True):
@@ -142,6 +154,9 @@ class ConstantFactory(partial[Any]):
 Schema = list[Record]
 _ENTRY: Final = Shape(records=[0])
 _ANY: Final = Shape(is_any=True)
+
+
+# -- the schema of a class ---------------------------------------------------------------------
 
 
 @cache
@@ -400,36 +415,7 @@ def is_constant(factory: object) -> bool:
     )
 
 
-@dataclasses.dataclass(eq=False, repr=False)
-class _LongList:
-    """The meaning of a long list of plain values. It is equal to the tuple of its items.
-
-    Decoding holds the GIL for a long time, so two lists are equal without it if their JSON differs
-    only in spaces.
-    """
-
-    data: msgspec.Raw
-    read: Callable[[msgspec.Raw], Hashable]
-    path: str
-
-    @cached_property
-    def items(self) -> Hashable:
-        try:
-            return self.read(self.data)
-        except msgspec.ValidationError as error:
-            raise ValueError(f"the type of `{self.path}` does not allow an item: {error}") from None
-
-    def __eq__(self, other: object) -> bool:
-        if isinstance(other, _LongList):
-            own, others = (msgspec.json.format(each.data, indent=-1) for each in (self, other))
-            return own == others or self.items == other.items
-        return self.items == other
-
-    def __hash__(self) -> int:
-        return hash(self.items)
-
-    def __repr__(self) -> str:
-        return repr(self.items)
+# -- the meaning of JSON -----------------------------------------------------------------------
 
 
 class SchemaCheck:
@@ -632,6 +618,38 @@ class SchemaCheck:
         return [each.setdefault(name, default) for each in objects]
 
 
+@dataclasses.dataclass(eq=False, repr=False)
+class _LongList:
+    """The meaning of a long list of plain values. It is equal to the tuple of its items.
+
+    Decoding holds the GIL for a long time, so two lists are equal without it if their JSON differs
+    only in spaces.
+    """
+
+    data: msgspec.Raw
+    read: Callable[[msgspec.Raw], Hashable]
+    path: str
+
+    @cached_property
+    def items(self) -> Hashable:
+        try:
+            return self.read(self.data)
+        except msgspec.ValidationError as error:
+            raise ValueError(f"the type of `{self.path}` does not allow an item: {error}") from None
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, _LongList):
+            own, others = (msgspec.json.format(each.data, indent=-1) for each in (self, other))
+            return own == others or self.items == other.items
+        return self.items == other
+
+    def __hash__(self) -> int:
+        return hash(self.items)
+
+    def __repr__(self) -> str:
+        return repr(self.items)
+
+
 def too_many_values(limit: float) -> ValueError:
     return ValueError(
         f"it has more than {limit:,} values, and their check would delay the heartbeats: divide it "
@@ -739,33 +757,7 @@ def _hint_of(shape: Shape, *, as_keys: bool = False) -> Any:
     return Union[*kinds] if kinds else tuple[()]  # no scalar is a tuple
 
 
-# ==================================================================================================
-"""Checks that a value has the same meaning after its way through JSON.
-
-Python does not enforce type hints, and JSON has few types. So bytes under the hint `Any` would
-silently arrive as a text. The writer of an entry, a query or a result therefore decodes its own
-JSON, and compares this *copy* with the value.
-
-`==` does not always decide that. A class can ignore fields in it, or have none. And a time in the
-hour that a zone repeats each autumn is equal to no time of another zone. So `meaning_of` converts
-both sides to plain values. For example, 02:30 in Berlin and its copy, 02:30+01:00, both become the
-text of the latter.
-
-JSON has no number for an infinite `float` and for NaN, and msgspec writes `null` for them. If the
-copy shows that, the writer tries again with *number texts*: "Infinity", "-Infinity" and "NaN", as
-in the JSON of protobuf. That second attempt also converts numbers such as `numpy.float64`. So other
-values pay nothing for either. A reader also needs a second attempt; see `zones.py`.
-"""
-
-
-#: `==` compares the meaning of these types.
-PLAIN: Final = frozenset({NoneType, bool, int, float, str, bytes, Decimal, UUID, date, timedelta})
-#: The text in JSON for each float that is not finite, by its `str`.
-NUMBER_TEXTS: Final = {"inf": "Infinity", "-inf": "-Infinity", "nan": "NaN"}
-#: The meaning of NaN, which is not equal to itself.
-_NAN: Final = object()
-_TIMES: Final = (datetime, time)
-_COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
+# -- the meaning of a value --------------------------------------------------------------------
 
 
 def meaning_of(value: Any) -> Hashable:
@@ -774,6 +766,15 @@ def meaning_of(value: Any) -> Hashable:
     A record means its class and its fields. A time means its clock and its offset, but not its
     zone. A tuple means the same as a list, and `5` the same as `5.0` and `Decimal(5)`. The order
     of a dict counts, because msgspec ignores that of a subclass, such as `OrderedDict`.
+
+    Python does not enforce type hints, and JSON has few types. So bytes under the hint `Any` would
+    silently arrive as a text. The writer of an entry, a query or a result therefore decodes its own
+    JSON, and compares this *copy* with the value.
+
+    `==` does not always decide that. A class can ignore fields in it, or have none. And a time in
+    the hour that a zone repeats each autumn is equal to no time of another zone. So this function
+    converts both sides to plain values. For example, 02:30 in Berlin and its copy, 02:30+01:00,
+    both become the text of the latter.
     """
     kind: type = type(value)
     if kind in PLAIN:
@@ -805,7 +806,14 @@ def may_have_number_text(data: bytes) -> bool:
 
 
 def to_plain_values(value: object, **options: Any) -> Any:
-    """Like `msgspec.to_builtins`, but with plain numbers and with number texts."""
+    """Like `msgspec.to_builtins`, but with plain numbers and with number texts.
+
+    JSON has no number for an infinite `float` and for NaN, and msgspec writes `null` for them. If
+    the copy of a value shows that, the writer tries again with *number texts*: "Infinity",
+    "-Infinity" and "NaN", as in the JSON of protobuf. That second attempt also converts numbers
+    such as `numpy.float64`. So other values pay nothing for either. A reader also needs a second
+    attempt; see `TextDecoder`.
+    """
     return _with_number_texts(msgspec.to_builtins(value, enc_hook=_number_hook, **options))
 
 

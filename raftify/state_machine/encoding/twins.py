@@ -17,7 +17,8 @@ Invariants:
   not, because a replay must not fail after a release has narrowed them.
 - `unpack(pack(value))` has the meaning of `value`, or one of the two raises. That includes
   `model_fields_set`, without which `exclude_unset` would overwrite the fields that a caller omits.
-- pydantic is imported only by the program.
+- pydantic is imported only by the program. A program that has a model has imported it, so this
+  module takes it from `sys.modules`.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ from raftify.state_machine.encoding.schema import (
     is_constant,
     meaning_of,
 )
+from raftify.state_machine.values import is_field_info
 
 #: The class of the values that arrive for each collection, as in msgspec.
 _COLLECTIONS: Final[dict[Any, type]] = {
@@ -70,6 +72,14 @@ _COLLECTIONS: Final[dict[Any, type]] = {
 }
 #: The attribute of a twin for `FIELDS_SET`. No field of a model begins with an underscore.
 _SET_ATTRIBUTE: Final = "_fields_set"
+
+#: Some types only add a validator to one of these, as `EmailStr` does. The keys are pydantic's.
+_VALIDATED: Final = {"str": str, "datetime": datetime, "date": date}
+#: The arguments of `Field` and the settings of a model that limit a value without any code.
+_BOUNDS: Final = ("gt", "ge", "lt", "le", "min_length", "max_length", "allow_inf_nan")
+_BOUNDS_IN_CONFIG: Final = ("str_min_length", "str_max_length", "allow_inf_nan")
+#: pydantic knows how to compare these types with a bound, such as a Decimal with `ge=0.01`.
+_BOUNDED: Final = (int, float, Decimal, str, bytes, date, datetime, time, timedelta, NoneType, ...)
 
 
 class Twin(NamedTuple):
@@ -391,20 +401,7 @@ class _Record:
         return value
 
 
-# ==================================================================================================
-"""All that `twins.py` needs to know about pydantic 2 and SQLModel.
-
-A program that has a model has imported pydantic. So this module takes it from `sys.modules`.
-"""
-
-
-#: Some types only add a validator to one of these, as `EmailStr` does. The keys are pydantic's.
-_VALIDATED: Final = {"str": str, "datetime": datetime, "date": date}
-#: The arguments of `Field` and the settings of a model that limit a value without any code.
-_BOUNDS: Final = ("gt", "ge", "lt", "le", "min_length", "max_length", "allow_inf_nan")
-_BOUNDS_IN_CONFIG: Final = ("str_min_length", "str_max_length", "allow_inf_nan")
-#: pydantic knows how to compare these types with a bound, such as a Decimal with `ge=0.01`.
-_BOUNDED: Final = (int, float, Decimal, str, bytes, date, datetime, time, timedelta, NoneType, ...)
+# -- pydantic 2 and SQLModel -------------------------------------------------------------------
 
 
 def is_model(kind: object) -> bool:
@@ -454,11 +451,6 @@ def fields_of(kind: Any) -> list[tuple[str, Any, Any, Any]]:
         )
         for name, field in kind.model_fields.items()
     ]
-
-
-def is_field_info(value: object) -> bool:
-    """Return True for the result of pydantic's `Field(...)`. A dataclass takes it for a default."""
-    return hasattr(type(value), "is_required") and hasattr(value, "default_factory")
 
 
 def default_of(field: Any) -> tuple[Any, Any]:

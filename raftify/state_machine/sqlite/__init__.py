@@ -1,12 +1,11 @@
-"""Base classes for the usual states. They own the snapshot and the digest.
+"""The base class for a state in SQLite.
 
-They use only what a base class of a program could use. The entries, in the order of reading:
-
-    dataclass/   `DataclassStateMachine`, for a state in memory
-    values.py    the types of Python in such a state, and the parts of their values
-    models.py    the models of pydantic in such a state
-    changes.py   finds out whether a call has changed the fields or other attributes
-    sqlite/      `SqliteStateMachine`, for a state on the disk
+machine.py        `SqliteStateMachine`
+file.py           the database file, its snapshots, its damage and its adoption
+transactions.py   the transactions of entries and of reads, and the write-ahead log
+connection.py     refuses SQL that could differ between members, and finds the cause of an error
+functions.py      the SQL functions for the time and for random values
+digest.py         the digests
 """
 
 from __future__ import annotations

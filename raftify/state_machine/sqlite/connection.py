@@ -8,6 +8,19 @@ Three mechanisms do that, because each misses something:
 - The cursors record each fault of the machine. If `apply` caught a full disk and continued, this
   member alone would have another state.
 
+So the cause of an error decides its result:
+
+| Cause | Example | Result |
+|---|---|---|
+| the statement or the data | a violated constraint | `apply` gets the error, and can catch it |
+| this machine | the disk of the database is full | StorageError, which stops the node |
+| a check confirms a damaged file | a page of zeros | the node restores its snapshot and its log |
+| not known | an index does not match its table | ConfigError, also if `apply` catches the error |
+
+The last kind fails the entry like a bug in `apply`, which is right for both causes. If each member
+would have the error, the leader has it first, and rejects the entry. A follower that has it alone
+pauses. A stop would be wrong, because one entry could then stop all members, at each start.
+
 A connection also knows whether another thread uses it, because sqlite3 crashes the process if a
 connection is closed during a statement.
 """
@@ -65,10 +78,20 @@ _DDL: Final = frozenset({
     sqlite3.SQLITE_CREATE_INDEX, sqlite3.SQLITE_DROP_INDEX,
 })  # fmt: skip
 
-
 # Optimized: a call through `super()` takes longer than these methods themselves.
 _total_changes: Final = vars(sqlite3.Connection)["total_changes"].__get__
 _new_cursor: Final = sqlite3.Connection.cursor
+
+#: In a transaction, BUSY means that another statement of this connection is unfinished.
+_OF_THE_STATEMENT: Final = frozenset({
+    sqlite3.SQLITE_ABORT, sqlite3.SQLITE_AUTH, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_ERROR,
+    sqlite3.SQLITE_BUSY,
+    sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_MISMATCH, sqlite3.SQLITE_RANGE, sqlite3.SQLITE_TOOBIG,
+})  # fmt: skip
+#: A disk with less free space counts as full. A rollback does not shrink the WAL.
+_FULL_BYTES: Final = 4 << 20
+#: The lowest default of `max_page_count` among the versions of SQLite.
+_NO_PAGE_LIMIT: Final = 2**30 - 1
 
 
 @lru_cache(256)
@@ -449,32 +472,7 @@ class Connection(sqlite3.Connection):
         return sqlite3.SQLITE_DENY
 
 
-# ==================================================================================================
-"""Decides whether an error of SQLite is caused by the statement, or by this machine.
-
-| Cause | Example | Result |
-|---|---|---|
-| the statement or the data | a violated constraint | `apply` gets the error, and can catch it |
-| this machine | the disk of the database is full | StorageError, which stops the node |
-| a check confirms a damaged file | a page of zeros | the node restores its snapshot and its log |
-| not known | an index does not match its table | ConfigError, also if `apply` catches the error |
-
-The last kind fails the entry like a bug in `apply`, which is right for both causes. If each member
-would have the error, the leader has it first, and rejects the entry. A follower that has it alone
-pauses. A stop would be wrong, because one entry could then stop all members, at each start.
-"""
-
-
-#: In a transaction, BUSY means that another statement of this connection is unfinished.
-_OF_THE_STATEMENT: Final = frozenset({
-    sqlite3.SQLITE_ABORT, sqlite3.SQLITE_AUTH, sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_ERROR,
-    sqlite3.SQLITE_BUSY,
-    sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_MISMATCH, sqlite3.SQLITE_RANGE, sqlite3.SQLITE_TOOBIG,
-})  # fmt: skip
-#: A disk with less free space counts as full. A rollback does not shrink the WAL.
-_FULL_BYTES: Final = 4 << 20
-#: The lowest default of `max_page_count` among the versions of SQLite.
-_NO_PAGE_LIMIT: Final = 2**30 - 1
+# -- the causes of errors ----------------------------------------------------------------------
 
 
 class NoSpaceToRestore(UnsupportedSnapshot):

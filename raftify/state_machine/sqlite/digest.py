@@ -1,4 +1,6 @@
-"""DatabaseSampler: the sample of an SQLite database, which the leader chooses.
+"""The digests of an SQLite database: of a sample that the leader chooses, and of a text.
+
+`content_of` gives the text, which needs no choice of a leader. `DatabaseSampler` has the samples.
 
 A comparison can read only a few thousand rows, and `OFFSET` would read all earlier rows, too. So
 the sample has a *place* for each large table: the key at which the previous comparison has ended.
@@ -21,7 +23,6 @@ Invariants:
 - Members with different releases of raftify compare the digest, so it must not change.
 """
 
-# ruff: noqa: S608 - SQL has no parameters for names
 # ruff: noqa: S608 - SQL has no parameters for names
 
 from __future__ import annotations
@@ -63,6 +64,17 @@ _KEY: Final = 'SELECT name, coll, "desc" FROM pragma_index_xinfo(?) WHERE key'
 #: An empty key stands for the end of the table.
 _Place = tuple[list[Any], int]
 _END: Final[_Place] = ([], 0)
+
+_TABLES_OF_TEXT: Final = """
+SELECT name FROM pragma_table_list WHERE type = 'table' AND schema = 'main'
+AND name NOT IN ('_raftify', 'sqlite_schema') ORDER BY name
+"""
+#: The quoted name of a table. If it is WITHOUT ROWID, also the reverse order of its primary key.
+_NAME_AND_REVERSED_KEY: Final = """
+SELECT printf('"%w"', ?),
+group_concat(printf('"%w" COLLATE "%w" %s', name, coll, iif("desc", 'ASC', 'DESC')))
+FROM pragma_index_xinfo(?) WHERE key
+"""
 
 
 class DatabaseSampler:
@@ -208,31 +220,16 @@ def _from_json(value: Any) -> Any:
     return bytes.fromhex(digits) if type(digits) is str else digits
 
 
-# ==================================================================================================
-"""A text of an SQLite database that is equal for equal contents, for its digest.
-
-It has the names in the schema, and the rows of each table that is not virtual. Of a table that
-exceeds its share, it has the last rows, where a wrong `apply` shows first, and the rows from a
-place that changes with each digest. No query needs sorting, so SQLite reads only these rows.
-
-Members with different releases of raftify compare this text, so it must not change.
-"""
-
-
-_TABLES_OF_TEXT: Final = """
-SELECT name FROM pragma_table_list WHERE type = 'table' AND schema = 'main'
-AND name NOT IN ('_raftify', 'sqlite_schema') ORDER BY name
-"""
-#: The quoted name of a table. If it is WITHOUT ROWID, also the reverse order of its primary key.
-_NAME_AND_REVERSED_KEY: Final = """
-SELECT printf('"%w"', ?),
-group_concat(printf('"%w" COLLATE "%w" %s', name, coll, iif("desc", 'ASC', 'DESC')))
-FROM pragma_index_xinfo(?) WHERE key
-"""
-
-
 def content_of(db: Connection, limit: float, seed: int) -> Iterator[str]:
-    """Yield the lines for about `limit` bytes of rows. This changes the settings of `db`."""
+    """Yield the lines for about `limit` bytes of rows. This changes the settings of `db`.
+
+    The text is equal for equal contents. It has the names in the schema, and the rows of each table
+    that is not virtual. Of a table that exceeds its share, it has the last rows, where a wrong
+    `apply` shows first, and the rows from a place that changes with each digest. No query needs
+    sorting, so SQLite reads only these rows.
+
+    Members with different releases of raftify compare this text, so it must not change.
+    """
     db.row_factory = None
     db.text_factory = str
     names = db.own("SELECT type, name FROM sqlite_schema ORDER BY 1, 2")

@@ -7,6 +7,9 @@ A snapshot is the file itself. A checkpoint moves all changes from the write-ahe
 it. A read transaction, the *pin*, then keeps later checkpoints out, while another thread copies the
 bytes and entries go to the WAL. SQLite's own backup would need a second file of the same size.
 
+Two kinds of files need a check before they become a state. `find_damage` checks a file that SQLite
+suspects, and each snapshot. An `Adoption` checks a database that a user has brought.
+
 Invariants:
 
 - The bytes of the file are read only during a pin, and only after a check of its pages.
@@ -61,15 +64,42 @@ _HAS_OWN_TABLE: Final = "SELECT 1 FROM sqlite_schema WHERE name = '_raftify'"
 #: The descriptor of each database. Two objects can have one path, for example after a restart.
 _descriptors = weakref.WeakValueDictionary[tuple[int, int], "_Descriptor"]()
 
+_Configure = Callable[[sqlite3.Connection], None]
 
-def add_own_table(db: Connection, schema: str) -> None:
-    """Record that `db` has the tables of `schema`, and no entry."""
-    db.own("CREATE TABLE _raftify (id INTEGER PRIMARY KEY, applied, log, schema, version)")
-    db.own("INSERT INTO _raftify VALUES (0, 0, '', ?, 1)", _hash_of(schema))
+_COLLATIONS: Final = """
+SELECT DISTINCT c.coll
+FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
+WHERE t.type = 'table' AND t.rootpage AND upper(c.coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
+"""
+#: The indexes whose order or content depends on a function or on a collation. A program can also
+#: replace NOCASE, for example with one that knows Unicode.
+_COMPUTED_INDEXES: Final = """
+SELECT 1 FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
+WHERE t.type = 'table' AND t.rootpage AND (i.partial OR c.cid = -2
+OR upper(c.coll) != 'BINARY'
+OR c.cid IN (SELECT cid FROM pragma_table_xinfo(t.name) WHERE hidden = 2))
+"""
+#: SQLite has no codes for its findings. These are about the pages, and about a plain index.
+_DAMAGE: Final = re.compile(
+    r"\*\*\* in database main \*\*\*\n(.*)|(row \d+ missing from index.*|wrong # of entries.*)"
+)
 
-
-def _hash_of(schema: str) -> str:
-    return blake2b("".join(schema.split()).encode(), digest_size=8).hexdigest()
+#: The statements of the user, in their order. A virtual table creates its shadow tables itself.
+_DEFINITIONS: Final = """
+SELECT name, sql FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND name != '_raftify'
+AND name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow') ORDER BY rowid
+"""
+_STORED_TABLES: Final = """
+SELECT printf('"%w"', name) FROM sqlite_schema
+WHERE type = 'table' AND rootpage AND name != '_raftify' ORDER BY name
+"""
+_REVISIONS: Final = (
+    "SELECT printf('INSERT INTO alembic_version VALUES (%Q)', version_num) FROM alembic_version"
+)
+#: A comment, a text, a quoted name, a word, or another character.
+_TOKEN: Final = re.compile(
+    r"""--[^\n]*|/\*.*?\*/|('[^']*')|"([^"]*)"|`([^`]*)`|\[([^]]*)]|(\w+|\S)""", re.DOTALL
+)
 
 
 class DatabaseFile:
@@ -231,6 +261,16 @@ class DatabaseFile:
             yield Path(folder, "copy")
 
 
+def add_own_table(db: Connection, schema: str) -> None:
+    """Record that `db` has the tables of `schema`, and no entry."""
+    db.own("CREATE TABLE _raftify (id INTEGER PRIMARY KEY, applied, log, schema, version)")
+    db.own("INSERT INTO _raftify VALUES (0, 0, '', ?, 1)", _hash_of(schema))
+
+
+def _hash_of(schema: str) -> str:
+    return blake2b("".join(schema.split()).encode(), digest_size=8).hexdigest()
+
+
 class _Connections:
     """Opens the connections to the file `path`, on any thread, and closes them together."""
 
@@ -300,34 +340,7 @@ class _Descriptor:
             target.write(data)
 
 
-# ==================================================================================================
-"""Finds damage in an SQLite database, and tells it from faults that each member would have.
-
-SQLite has no checksums, so only a check of the structure finds a damaged page. That check also
-reports violated constraints, and indexes whose collation or function a release has changed. All
-members have these, and no restore removes them. So they do not count as damage.
-"""
-
-
-_Configure = Callable[[sqlite3.Connection], None]
-
-_COLLATIONS: Final = """
-SELECT DISTINCT c.coll
-FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
-WHERE t.type = 'table' AND t.rootpage AND upper(c.coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
-"""
-#: The indexes whose order or content depends on a function or on a collation. A program can also
-#: replace NOCASE, for example with one that knows Unicode.
-_COMPUTED_INDEXES: Final = """
-SELECT 1 FROM sqlite_schema AS t, pragma_index_list(t.name) AS i, pragma_index_xinfo(i.name) AS c
-WHERE t.type = 'table' AND t.rootpage AND (i.partial OR c.cid = -2
-OR upper(c.coll) != 'BINARY'
-OR c.cid IN (SELECT cid FROM pragma_table_xinfo(t.name) WHERE hidden = 2))
-"""
-#: SQLite has no codes for its findings. These are about the pages, and about a plain index.
-_DAMAGE: Final = re.compile(
-    r"\*\*\* in database main \*\*\*\n(.*)|(row \d+ missing from index.*|wrong # of entries.*)"
-)
+# -- damage ------------------------------------------------------------------------------------
 
 
 def is_corruption(error: BaseException | None) -> bool:
@@ -341,6 +354,10 @@ def find_damage(
     db: Connection, *, compares_indexes: bool, configure: _Configure | None = None
 ) -> str:
     """Describe the first damage, or return "". This changes the settings of `db`.
+
+    SQLite has no checksums, so only a check of the structure finds a damaged page. That check also
+    reports violated constraints, and indexes whose collation or function a release has changed. All
+    members have these, and no restore removes them. So they do not count as damage.
 
     Args:
         compares_indexes: also look up each row in its indexes, which takes several times as long.
@@ -382,40 +399,7 @@ def add_any_collations(db: sqlite3.Connection) -> None:
         db.create_collation(name, lambda *_: 0)
 
 
-# ==================================================================================================
-"""Adoption: makes a database that a user has brought the first state of a cluster.
-
-Such a file can be the only copy of its data, and a start can be refused late: a step of `migrate`
-fails, or the node finds a cluster that exists already. So the state machine works on a copy, which
-replaces the content of the file only before the first entry.
-
-Example: node 1 starts with `shop.sqlite`. It checks and migrates the copy, creates a cluster, and
-takes its first snapshot from the copy. Its first entry completes the adoption. If node 1 had joined
-a cluster, it would have received other rows, and stopped.
-
-Invariants:
-
-- The file has its old bytes until `complete`, which is one transaction.
-- A file with the table `_raftify` has no rows that are missing in a snapshot and its log.
-"""
-
-
-#: The statements of the user, in their order. A virtual table creates its shadow tables itself.
-_DEFINITIONS: Final = """
-SELECT name, sql FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND name != '_raftify'
-AND name NOT IN (SELECT name FROM pragma_table_list WHERE type = 'shadow') ORDER BY rowid
-"""
-_STORED_TABLES: Final = """
-SELECT printf('"%w"', name) FROM sqlite_schema
-WHERE type = 'table' AND rootpage AND name != '_raftify' ORDER BY name
-"""
-_REVISIONS: Final = (
-    "SELECT printf('INSERT INTO alembic_version VALUES (%Q)', version_num) FROM alembic_version"
-)
-#: A comment, a text, a quoted name, a word, or another character.
-_TOKEN: Final = re.compile(
-    r"""--[^\n]*|/\*.*?\*/|('[^']*')|"([^"]*)"|`([^`]*)`|\[([^]]*)]|(\w+|\S)""", re.DOTALL
-)
+# -- adoption ----------------------------------------------------------------------------------
 
 
 def needs_adoption(path: Path) -> bool:
@@ -434,7 +418,20 @@ def _open_unchanged(path: Path) -> Connection:
 
 
 class Adoption:
-    """The adoption of the database `path`.
+    """Makes the database `path`, which a user has brought, the first state of a cluster.
+
+    Such a file can be the only copy of its data, and a start can be refused late: a step of
+    `migrate` fails, or the node finds a cluster that exists already. So the state machine works on
+    a copy, which replaces the content of the file only before the first entry.
+
+    Example: node 1 starts with `shop.sqlite`. It checks and migrates the copy, creates a cluster,
+    and takes its first snapshot from the copy. Its first entry completes the adoption. If node 1
+    had joined a cluster, it would have received other rows, and stopped.
+
+    Invariants:
+
+    - The file has its old bytes until `complete`, which is one transaction.
+    - A file with the table `_raftify` has no rows that are missing in a snapshot and its log.
 
     Attributes:
         copy: the database that the state machine uses until `complete`.

@@ -4,6 +4,8 @@ Python cannot give SQLite another clock. So a connection gets replacements for t
 replacement puts the time in the place of 'now', and calls the original on a connection in memory:
 `date('now', '+1 day')` becomes `date('2030-01-01 00:00:00.000', '+1 day')`.
 
+`calls_of_writes` finds the calls that a schema hides in its defaults, indexes and triggers.
+
 Invariants:
 
 - Without the time of an entry, the writer refuses all of these calls. Release 0.3 has rejected such
@@ -15,7 +17,6 @@ Invariants:
 - A refusal depends only on the entry and the schema, and not on what this process has cached.
 """
 
-# ruff: noqa: S608 - SQL has no parameters for names
 # ruff: noqa: S608 - SQL has no parameters for names
 
 from __future__ import annotations
@@ -67,6 +68,15 @@ _NO_ENTRY: Final = (
     "{0}() without the time of an entry. Entries from before raftify 0.4 have none. In a test "
     "without a node, use `with raftify.testing.FakeClock():`"
 )
+
+#: The name of each table and view, also in quotes.
+_TABLES: Final = """
+SELECT name, printf('"%w"', name) FROM pragma_table_list
+WHERE type IN ('table', 'view') AND schema = 'main'
+"""
+_ASSIGNMENTS: Final = """
+SELECT group_concat(printf('"%w" = NULL', name)) FROM pragma_table_xinfo(?) WHERE NOT hidden
+"""
 
 
 class RefusedWrite(NamedTuple):
@@ -283,45 +293,22 @@ def _random_integer() -> int:
     return max(int.from_bytes(CURRENT_SOURCE.get().random_bytes(8), signed=True), -_LARGEST_INTEGER)
 
 
-# ==================================================================================================
-"""The calls of SQL functions in a schema, as SQLite compiles them.
-
-The text of a schema does not show them reliably: `date` can be a type, a column or a comment. The
-authorizer sees no arguments, and in SQLite 3.40 no DEFAULT. So this module reads EXPLAIN,
-which lists the program of a statement with its defaults, indexes and triggers:
-
-    String8    p2=17  p4='localtime'           puts a text into register 17
-    Function   p1=3   p2=16  p4=datetime(-1)   the arguments begin in register 16, and the bits of
-                                               p1 mark the constant ones
-
-`PureFunc` replaces `Function` in an index, a generated column and a CHECK.
-"""
-
-
-#: The name of each table and view, also in quotes.
-_TABLES: Final = """
-SELECT name, printf('"%w"', name) FROM pragma_table_list
-WHERE type IN ('table', 'view') AND schema = 'main'
-"""
-_ASSIGNMENTS: Final = """
-SELECT group_concat(printf('"%w" = NULL', name)) FROM pragma_table_xinfo(?) WHERE NOT hidden
-"""
-
-
-class Call(NamedTuple):
-    """A call of the function `name` during a write to `table`."""
-
-    table: str
-    name: str
-    #: SQLite relies on getting the same result again.
-    is_pure: bool
-    has_arguments: bool
-    #: The arguments that are constant texts, in lower case and by position.
-    texts: dict[int, str]
+# -- the calls in a schema ---------------------------------------------------------------------
 
 
 def calls_of_writes(db: Connection) -> Iterator[Call]:
-    """Yield the calls that an INSERT, an UPDATE or a DELETE can cause without naming them."""
+    """Yield the calls that an INSERT, an UPDATE or a DELETE can cause without naming them.
+
+    The text of a schema does not show them reliably: `date` can be a type, a column or a comment.
+    The authorizer sees no arguments, and in SQLite 3.40 no DEFAULT. So this function reads EXPLAIN,
+    which lists the program of a statement with its defaults, indexes and triggers:
+
+        String8    p2=17  p4='localtime'           puts a text into register 17
+        Function   p1=3   p2=16  p4=datetime(-1)   the arguments begin in register 16, and the bits
+                                                   of p1 mark the constant ones
+
+    `PureFunc` replaces `Function` in an index, a generated column and a CHECK.
+    """
     for table, quoted in db.own(_TABLES):
         [(assignments,)] = _rows(db, _ASSIGNMENTS, table) or [("",)]
         for write in (
@@ -361,3 +348,15 @@ def _calls(table: str, instructions: list[tuple[Any, ...]]) -> Iterator[Call]:
         positions = [i for i in range(constants.bit_length()) if constants >> i & 1]
         arguments = {i: texts[first + i] for i in positions if first + i in texts}
         yield Call(table, name, is_pure, first != 0, arguments)
+
+
+class Call(NamedTuple):
+    """A call of the function `name` during a write to `table`."""
+
+    table: str
+    name: str
+    #: SQLite relies on getting the same result again.
+    is_pure: bool
+    has_arguments: bool
+    #: The arguments that are constant texts, in lower case and by position.
+    texts: dict[int, str]

@@ -1,7 +1,7 @@
 """SqliteStateMachine: a state in an SQLite file, for which a program writes only SQL.
 
 Each entry has the effect of one transaction, which also stores its index. The entries of a batch
-share a commit (`transactions.py`). Queries run beside them (`readers.py`).
+share a commit, and queries run beside them (`transactions.py`).
 
 Invariants:
 
@@ -11,7 +11,7 @@ Invariants:
 - A new database gets no time and no random values, because the first members of a cluster must
   create equal ones. A release whose new step needs them there does not start on any member.
 - A node that gets its state from a snapshot starts also if a new database cannot run the steps.
-- No snapshot replaces the rows of a file that the user has brought (`adoption.py`).
+- No snapshot replaces the rows of a file that the user has brought (`Adoption`).
 - `state_corruption` is set only for a file that SQLite cannot open, or in which a check has found
   damage. An error code alone could have the same cause on all members.
 """

@@ -1,4 +1,8 @@
-"""Transactions: commits the entries of a batch together, with the effect of single transactions.
+"""The transactions on one SQLite database: those of its writer, and those of its readers.
+
+`Transactions` commits the entries. `Readers` has the connections that read meanwhile, and a `View`
+is one state for queries. The two sides meet in the `WriteAheadLog`: each commit makes it longer,
+and it cannot shrink while a read needs it.
 
 A commit costs more than most entries. So each entry is a savepoint, and the end of the batch
 commits them. Example: entry 8 of the batch 7 to 9 is rejected.
@@ -47,6 +51,24 @@ _TABLES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpa
 _COUNT_ORPHANS: Final = "SELECT count(*) FROM pragma_foreign_key_check(CAST(? AS TEXT))"
 #: A program must not be able to name the savepoint of an entry.
 _ENTRY: Final = f"entry_{secrets.token_hex(8)}"
+
+#: A WAL of this size needs no attention. SQLite shrinks a larger one to it when it reuses the file.
+USUAL_BYTES: Final = 16_000_000
+#: The limit is this or the size of the database, but at most a share of the space on the disk.
+_LIMIT_BYTES: Final = 256_000_000
+_DISK_SHARE: Final = 1 / 4
+#: The writer waits for this share of the time since its last wait, and at most for these seconds.
+_WAIT_SHARE: Final = 1 / 20
+_MAX_WAIT: Final = 1.0
+_TIMER_SECONDS: Final = 1.0
+#: SQLite makes a checkpoint after this many pages. In the WAL, each has a header.
+_CHECKPOINT_PAGES: Final = 1000
+_CHECKPOINT_BYTES: Final = _CHECKPOINT_PAGES * (4096 + 24)
+
+T = TypeVar("T")
+
+#: A statement of a thread looks at `is_too_old` after this many instructions, about 20 ms.
+_INSTRUCTIONS: Final = 1_000_000
 
 
 class Transactions:
@@ -243,43 +265,27 @@ def _lost_batch() -> Exception:
     return sqlite3.OperationalError("a statement has rolled back the earlier entries of its batch")
 
 
-# ==================================================================================================
-"""WriteAheadLog: limits the size of the file `-wal`, and gives its space back.
-
-SQLite reuses its write-ahead log (WAL) only at a moment at which no read needs it. If reads
-overlap, there is no such moment, and each commit makes the file larger.
-
-So the writer waits for the reads when the WAL is large, and then empties it. A read can take
-minutes, so that wait is short, and is repeated only when the size has doubled. Example: a report
-runs while the WAL grows to 16, 32 and 64 MB. Each wait fails, and the next commit after the end of
-the report empties the file. At the *limit*, the long reads are interrupted.
-
-A large WAL can fill the disk, and the node then refuses the writes whose commit would empty it. So
-a timer tries that, too.
-
-Invariants:
-
-- Below the limit, the writer waits for reads during a small share of its time.
-- A pin is never interrupted, because a snapshot must end. The WAL can exceed the limit meanwhile.
-"""
-
-
-#: A WAL of this size needs no attention. SQLite shrinks a larger one to it when it reuses the file.
-USUAL_BYTES: Final = 16_000_000
-#: The limit is this or the size of the database, but at most a share of the space on the disk.
-_LIMIT_BYTES: Final = 256_000_000
-_DISK_SHARE: Final = 1 / 4
-#: The writer waits for this share of the time since its last wait, and at most for these seconds.
-_WAIT_SHARE: Final = 1 / 20
-_MAX_WAIT: Final = 1.0
-_TIMER_SECONDS: Final = 1.0
-#: SQLite makes a checkpoint after this many pages. In the WAL, each has a header.
-_CHECKPOINT_PAGES: Final = 1000
-_CHECKPOINT_BYTES: Final = _CHECKPOINT_PAGES * (4096 + 24)
-
-
 class WriteAheadLog:
     """The WAL of the file `database`.
+
+    It limits the size of the file `-wal`, and gives its space back.
+
+    SQLite reuses its write-ahead log (WAL) only at a moment at which no read needs it. If reads
+    overlap, there is no such moment, and each commit makes the file larger.
+
+    So the writer waits for the reads when the WAL is large, and then empties it. A read can take
+    minutes, so that wait is short, and is repeated only when the size has doubled. Example: a
+    report runs while the WAL grows to 16, 32 and 64 MB. Each wait fails, and the next commit after
+    the end of the report empties the file. At the *limit*, the long reads are interrupted.
+
+    A large WAL can fill the disk, and the node then refuses the writes whose commit would empty it.
+    So a timer tries that, too.
+
+    Invariants:
+
+    - Below the limit, the writer waits for reads during a small share of its time.
+    - A pin is never interrupted, because a snapshot must end. The WAL can exceed the limit
+      meanwhile.
 
     Args:
         connect: returns a new connection that can write, and waits for locks for the given seconds.
@@ -371,31 +377,6 @@ class WriteAheadLog:
             self._start_timer()
 
 
-# ==================================================================================================
-"""Readers: the connections that read a database while its writer applies entries.
-
-- Each thread that uses `self.db` has a connection. Each statement sees the last commit.
-- A `View` has a connection for the queries of a node. All its statements see one state.
-
-A view keeps its state with an unfinished SELECT, and not with BEGIN. SQLite forgets an interruption
-when no statement runs. With that SELECT, the interruption also ends each later statement.
-
-An unfinished statement of the program keeps an old state, too. A connection does not know a cursor
-from `sqlite3.Cursor(db)`, so it cannot end that statement.
-
-Invariants:
-
-- A connection is used again only if it sees the index of the last commit.
-- There are no more connections for views than views that were open at the same time.
-"""
-
-
-T = TypeVar("T")
-
-#: A statement of a thread looks at `is_too_old` after this many instructions, about 20 ms.
-_INSTRUCTIONS: Final = 1_000_000
-
-
 class _Running(threading.local):
     view: View | None = None
 
@@ -406,6 +387,17 @@ RUNNING: Final = _Running()
 
 class Readers:
     """The reading connections of one file.
+
+    - Each thread that uses `self.db` has a connection. Each statement sees the last commit.
+    - A `View` has a connection for the queries of a node. All its statements see one state.
+
+    An unfinished statement of the program keeps an old state, too. A connection does not know a
+    cursor from `sqlite3.Cursor(db)`, so it cannot end that statement.
+
+    Invariants:
+
+    - A connection is used again only if it sees the index of the last commit.
+    - There are no more connections for views than views that were open at the same time.
 
     Args:
         connect: returns a new connection, with the time of the cluster if its argument is True.
@@ -496,6 +488,10 @@ def _sees(db: Connection, index: int) -> bool:
 
 class View:
     """The state of the last commit. It implements `StateView`.
+
+    A view keeps its state with an unfinished SELECT, and not with BEGIN. SQLite forgets an
+    interruption when no statement runs. With that SELECT, the interruption also ends each later
+    statement.
 
     Args:
         index: the index of that commit.

@@ -8,8 +8,7 @@ from dataclasses import dataclass, field
 from raftify.core.config import ReadOnlyOption
 from raftify.core.raft_core import RaftCore
 from raftify.core.raw_node import describe_configuration
-from raftify.core.read_only import ReadState
-from raftify.core.types import INVALID_ID, Entry, Message, MessageType, Role, Snapshot
+from raftify.core.types import INVALID_ID, Entry, Message, MessageType, ReadState, Role, Snapshot
 from raftify.errors import StorageError
 from raftify.testing.invariants.base import (
     Invariant,

@@ -21,9 +21,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raftify.concurrency.process import class_reference, load_class, subprocess_environment
 from raftify.concurrency.tasks import monotonic
 from raftify.storage import StableStorage
+from raftify.testing.suites.child_process import class_reference, load_class, subprocess_environment
 from raftify.testing.suites.log_cases import Cases, take_step
 
 #: A writer is killed at a random time within the next steps, but after this many seconds at most.

@@ -17,7 +17,7 @@ import grpc
 import pytest
 
 from raftify import blocking
-from raftify.concurrency.process import subprocess_environment
+from raftify.testing.suites.child_process import subprocess_environment
 from tests.support.machines import PlainTally
 from tests.support.ports import free_address
 from tests.support.programs import output_of

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftify.core.config import ReadOnlyOption
-from raftify.core.read_only import ReadState
-from raftify.core.types import Entry, Message, MessageType
+from raftify.core.types import Entry, Message, MessageType, ReadState
 from raftify.testing.invariants.base import Invariant
 from raftify.testing.invariants.log import LeaseEndsWithTransfer, ReadIndexHasQuorum
 from tests.support.core.views import FakeNode
