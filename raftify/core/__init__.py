@@ -14,7 +14,7 @@ needs, with the errors of `RawNode.step` and of a `Storage`. The files, in the o
     step.py                checks a message, and passes it to the handler for its type and the role
     election.py            pre-votes and votes
     follower.py            appends and heartbeats, as a follower receives them
-    leader.py              proposals, check-quorum and leader transfers
+    leader.py              proposals, membership changes, check-quorum and leader transfers
     replication.py         sends entries, and advances the commit index
     snapshot.py            sends and installs snapshots
     read_index.py          linearizable reads
@@ -25,7 +25,6 @@ needs, with the errors of `RawNode.step` and of a `Storage`. The files, in the o
     quorum.py              majorities and joint majorities
     progress.py            the configuration, with the progress and the vote of each member
     confchange.py          computes the configuration after a change
-    apply_conf_change.py   switches a node to that configuration
     confchange_codec.py    the bytes of a change in the log
 """
 

@@ -104,15 +104,9 @@ class RaftConfig:
         Raises:
             ConfigError: lists all invalid settings.
         """
-        problems = list(self._problems())
+        problems = list(self._type_errors()) or list(self._value_errors())
         if problems:
             raise ConfigError("invalid raft configuration: " + "; ".join(problems))
-
-    def _problems(self) -> Iterator[str]:
-        type_errors = list(self._type_errors())
-        yield from type_errors
-        if not type_errors:
-            yield from self._value_errors()
 
     def _type_errors(self) -> Iterator[str]:
         for field in fields(self):

@@ -310,9 +310,3 @@ def maybe_commit_by_vote(core: RaftCore, message: Message) -> None:
         has_conf_change = True  # possibly; the next election timeout starts another campaign
     if has_conf_change:
         core.become_follower(core.term, INVALID_ID)
-
-
-def step_down(core: RaftCore) -> None:
-    """Become a follower, if this node is the leader. The term does not change."""
-    if core.role is Role.LEADER:
-        core.become_follower(core.term, INVALID_ID)

@@ -12,11 +12,11 @@ from raftify.core.snapshot import (
     send_request_snapshot,
     should_request_snapshot,
 )
-from raftify.core.types import INVALID_ID, Message, MessageType
+from raftify.core.types import INVALID_ID, Message, MessageType, Role
 from raftify.errors import InvariantViolation, NoLeader, ProposalDropped
 
 
-def follower_propose(core: RaftCore, message: Message) -> None:
+def forward_proposal(core: RaftCore, message: Message) -> None:
     """Forward a proposal to the leader.
 
     `RaftNode` does not use this: it calls the leader with an RPC, which returns the result.
@@ -25,7 +25,8 @@ def follower_propose(core: RaftCore, message: Message) -> None:
         ProposalDropped: no leader is known, or forwarding is disabled.
     """
     if core.leader_id == INVALID_ID:
-        raise NoLeader(f"no leader is known at term {core.term}")
+        cause = "" if core.role is Role.FOLLOWER else ": an election is in progress"
+        raise NoLeader(f"no leader is known at term {core.term}{cause}")
     if core.disable_proposal_forwarding:
         raise ProposalDropped(
             f"proposal forwarding is disabled; retry at the leader, node {core.leader_id}"
@@ -33,26 +34,17 @@ def follower_propose(core: RaftCore, message: Message) -> None:
     core.send(replace(message, to=core.leader_id))
 
 
-def _on_leader_contact(core: RaftCore, leader_id: int) -> None:
+def _on_leader_contact(core: RaftCore, message: Message) -> None:
+    """Reset the election timeout. A candidate follows the sender (paper section 5.2)."""
+    if core.role is not Role.FOLLOWER:
+        core.become_follower(message.term, message.from_)
     core.election_elapsed = 0
-    core.leader_id = leader_id
+    core.leader_id = message.from_
 
 
-def follower_append(core: RaftCore, message: Message) -> None:
-    """Reset the election timeout, and append the entries."""
-    _on_leader_contact(core, message.from_)
-    handle_append_entries(core, message)
-
-
-def follower_heartbeat(core: RaftCore, message: Message) -> None:
-    """Reset the election timeout, and process the heartbeat."""
-    _on_leader_contact(core, message.from_)
-    handle_heartbeat(core, message)
-
-
-def follower_snapshot(core: RaftCore, message: Message) -> None:
-    """Reset the election timeout, and restore the snapshot."""
-    _on_leader_contact(core, message.from_)
+def handle_snapshot_message(core: RaftCore, message: Message) -> None:
+    """Restore the snapshot, and send a response."""
+    _on_leader_contact(core, message)
     handle_snapshot(core, message)
 
 
@@ -65,6 +57,7 @@ def handle_append_entries(core: RaftCore, message: Message) -> None:
     Raises:
         CommittedLogConflict: the leader's log contradicts committed entries of this node.
     """
+    _on_leader_contact(core, message)
     if should_request_snapshot(core):
         send_request_snapshot(core)
         return
@@ -111,6 +104,7 @@ def _compare_committed(log: RaftLog, message: Message) -> int:
 
 def handle_heartbeat(core: RaftCore, message: Message) -> None:
     """Update the commit index, and send a response."""
+    _on_leader_contact(core, message)
     core.raft_log.commit_to(message.commit, message.commit_term)
     if should_request_snapshot(core):
         send_request_snapshot(core)
@@ -123,33 +117,3 @@ def handle_heartbeat(core: RaftCore, message: Message) -> None:
             context=message.context,
         )
     )
-
-
-# Candidates and pre-candidates (paper section 5.2).
-
-
-def candidate_propose(core: RaftCore, _message: Message) -> None:
-    """Reject a proposal.
-
-    Raises:
-        NoLeader: always.
-    """
-    raise NoLeader(f"no leader is known at term {core.term}: an election is in progress")
-
-
-def candidate_append(core: RaftCore, message: Message) -> None:
-    """Become a follower of the sender, and append the entries."""
-    core.become_follower(message.term, message.from_)
-    handle_append_entries(core, message)
-
-
-def candidate_heartbeat(core: RaftCore, message: Message) -> None:
-    """Become a follower of the sender, and process the heartbeat."""
-    core.become_follower(message.term, message.from_)
-    handle_heartbeat(core, message)
-
-
-def candidate_snapshot(core: RaftCore, message: Message) -> None:
-    """Become a follower of the sender, and restore the snapshot."""
-    core.become_follower(message.term, message.from_)
-    handle_snapshot(core, message)

@@ -1,4 +1,7 @@
-"""Message handlers of the leader: proposals, heartbeat responses, check-quorum, leader transfer."""
+"""The work of a leader: proposals, membership changes, check-quorum and leader transfers.
+
+Each role applies a committed membership change, but only a leader has further steps after it.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +9,24 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Final
 
+from raftify.core.confchange import Changer
 from raftify.core.confchange_codec import (
     decode_conf_change,
     decode_conf_change_v2,
+    enter_joint,
     into_v2,
+    leave_joint,
 )
 from raftify.core.config import ReadOnlyOption
 from raftify.core.election import hup
 from raftify.core.progress import Progress, ProgressState
 from raftify.core.raft_core import RaftCore
-from raftify.core.read_index import record_read_ack
+from raftify.core.read_index import recheck_acks_after_conf_change, record_read_ack
 from raftify.core.replication import (
     bcast_append,
     is_ready_transferee,
+    maybe_commit,
+    maybe_send_append,
     send_append,
     send_timeout_now,
     update_committed,
@@ -27,10 +35,11 @@ from raftify.core.types import (
     INVALID_ID,
     INVALID_INDEX,
     ConfChangeV2,
+    ConfState,
     Entry,
     EntryType,
     Message,
-    MessageType,
+    Role,
 )
 from raftify.errors import (
     ConfChangeRejected,
@@ -142,6 +151,46 @@ def check_conf_change(core: RaftCore, change: ConfChangeV2) -> None:
         raise ConfChangeRejected("not in joint state; refusing empty conf change")
 
 
+def apply_conf_change(core: RaftCore, change: ConfChangeV2) -> ConfState:
+    """Apply a committed `change`, and return the new configuration (thesis chapter 4).
+
+    Raises:
+        ConfChangeRejected: the change is invalid in the current configuration. Nothing is changed.
+    """
+    changer = Changer(core.tracker)
+    auto_leave = enter_joint(change)
+    if leave_joint(change):
+        conf, changes = changer.leave_joint()
+    elif auto_leave is not None:
+        conf, changes = changer.enter_joint(change.changes, auto_leave=auto_leave)
+    else:
+        conf, changes = changer.simple(change.changes)
+    core.tracker.apply_conf(conf, changes, core.raft_log.last_index())
+    conf_state = conf.to_conf_state()
+    core.promotable = core.id in conf.voters
+    if core.role is not Role.LEADER:
+        return conf_state
+    if not core.promotable:
+        # This leader was removed or demoted. It stays leader during a joint configuration, in which
+        # the outgoing half still contains it, in order to complete the change (cockroach#105578,
+        # etcd-io/raft#79). In raft-rs it never steps down, and prevents the election of a new
+        # leader.
+        core.become_follower(core.term, INVALID_ID)
+        return conf_state
+    if maybe_commit(core):
+        # The new quorum can be smaller, so more entries may be committed.
+        bcast_append(core)
+    else:
+        # Send entries to new members immediately, not with the next heartbeat.
+        for node_id, progress in core.tracker.progress.items():
+            if node_id != core.id:
+                maybe_send_append(core, node_id, progress, allow_empty=False)
+    recheck_acks_after_conf_change(core)
+    if core.lead_transferee is not None and core.lead_transferee not in conf.voters:
+        core.abort_leader_transfer()
+    return conf_state
+
+
 def handle_heartbeat_response(core: RaftCore, message: Message) -> None:
     """Mark the follower as active, send missing entries, and count the response for reads."""
     progress = core.tracker.get(message.from_)
@@ -219,8 +268,3 @@ def handle_transfer_leader_as_follower(core: RaftCore, message: Message) -> None
 def handle_timeout_now(core: RaftCore, _message: Message) -> None:
     """Start an election immediately, as the leader requested."""
     hup(core, transfer_leader=True)
-
-
-def transfer_message(transferee: int) -> Message:
-    """Return a request to transfer leadership. As in raft-rs, `from_` is the transferee."""
-    return Message(MessageType.TRANSFER_LEADER, from_=transferee)

@@ -36,12 +36,6 @@ class ProgressTracker:
         self.max_inflight = max_inflight
         self.group_commit = False
 
-    def clear(self) -> None:
-        """Remove configuration, progress and votes."""
-        self.conf = Configuration()
-        self.progress.clear()
-        self.votes.clear()
-
     def get(self, node_id: int) -> Progress | None:
         """Return the progress of a node, or None if it is not a member."""
         return self.progress.get(node_id)
@@ -86,12 +80,9 @@ class ProgressTracker:
         """
         active: set[int] = set()
         for node_id, progress in self.progress.items():
-            if node_id == perspective_of:
-                progress.recent_active = True
+            if progress.recent_active or node_id == perspective_of:
                 active.add(node_id)
-            elif progress.recent_active:
-                progress.recent_active = False
-                active.add(node_id)
+            progress.recent_active = node_id == perspective_of
         return self.has_quorum(active)
 
     def apply_conf(

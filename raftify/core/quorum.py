@@ -114,35 +114,12 @@ class MajorityConfig:
         """Return the result of the election. `check` returns a voter's vote, or None."""
         if not self.voters:
             return VoteResult.WON
-        granted = missing = 0
-        for node_id in self.voters:
-            vote = check(node_id)
-            if vote is None:
-                missing += 1
-            elif vote:
-                granted += 1
+        votes = [check(node_id) for node_id in self.voters]
+        granted, missing = votes.count(True), votes.count(None)
         quorum = len(self.voters) // 2 + 1
         if granted >= quorum:
             return VoteResult.WON
         return VoteResult.PENDING if granted + missing >= quorum else VoteResult.LOST
-
-    def describe(self, acked: Mapping[int, Acknowledged]) -> str:
-        """Return a diagram with a line per voter: the bar counts the voters with a lower index."""
-        if not self.voters:
-            return "<empty majority quorum>"
-        size = len(self.voters)
-        indices = sorted(acked.get(node_id, _NO_ACK).matched for node_id in self.voters)
-        lines = [f"{' ' * size}    idx\n"]
-        for node_id in self:
-            if node_id in acked:
-                index = acked[node_id].matched
-                lower = indices.index(index)
-                bar = f"{'x' * lower}>{' ' * (size - lower)}"
-            else:
-                index = 0
-                bar = f"?{' ' * size}"
-            lines.append(f"{bar} {index:>5}    (id={node_id})\n")
-        return "".join(lines)
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +164,3 @@ class JointConfig:
         if VoteResult.LOST in (incoming, outgoing):
             return VoteResult.LOST
         return VoteResult.PENDING
-
-    def describe(self, acked: Mapping[int, Acknowledged]) -> str:
-        """Return the diagram of `MajorityConfig.describe` for the voters of both halves."""
-        return MajorityConfig(self.ids()).describe(acked)

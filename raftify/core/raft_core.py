@@ -216,7 +216,7 @@ class RaftCore:
     def tick_election(self) -> bool:
         """Process a tick at a follower or candidate. Start an election after the timeout."""
         self.election_elapsed += 1
-        if not self.pass_election_timeout() or not self.promotable:
+        if self.election_elapsed < self.randomized_election_timeout or not self.promotable:
             return False
         self.election_elapsed = 0
         self.step(Message(MessageType.HUP, from_=self.id))
@@ -242,10 +242,6 @@ class RaftCore:
             acted = True
             self.step(Message(MessageType.BEAT, from_=self.id))
         return acted
-
-    def pass_election_timeout(self) -> bool:
-        """Return True if the randomized election timeout has passed."""
-        return self.election_elapsed >= self.randomized_election_timeout
 
     def reset_randomized_election_timeout(self) -> None:
         """Choose a random election timeout, to make split votes unlikely (paper section 5.2)."""
@@ -437,19 +433,14 @@ class UncommittedState:
         self.uncommitted_size = total
         return True
 
-    def maybe_reduce_uncommitted_size(self, entries: Sequence[Entry]) -> bool:
-        """Subtract the size of committed `entries`. Return False if more than the total was given.
+    def maybe_reduce_uncommitted_size(self, entries: Sequence[Entry]) -> None:
+        """Subtract the size of committed `entries`, but not more than the total.
 
         Entries from before this leader's election are skipped, because they were not counted.
         """
-        if self.max_uncommitted_size >= NO_LIMIT or not entries:
-            return True
-        size = data_size(cut(entries, self.last_log_tail_index + 1))
-        if size > self.uncommitted_size:
-            self.uncommitted_size = 0
-            return False
-        self.uncommitted_size -= size
-        return True
+        if self.max_uncommitted_size < NO_LIMIT:
+            size = data_size(cut(entries, self.last_log_tail_index + 1))
+            self.uncommitted_size = max(self.uncommitted_size - size, 0)
 
 
 class ReadOnly:

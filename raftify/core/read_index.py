@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from raftify.core.config import ReadOnlyOption
 from raftify.core.raft_core import RaftCore
-from raftify.core.types import INVALID_ID, Message, MessageType, ReadState, Role
+from raftify.core.types import INVALID_ID, Message, MessageType, ReadState
 from raftify.errors import Compacted
 
 
@@ -37,12 +37,6 @@ def bcast_heartbeat(core: RaftCore, context: bytes | None = None) -> None:
     for node_id in core.tracker.progress:
         if node_id != core.id:
             send_heartbeat(core, node_id, context)
-
-
-def ping(core: RaftCore) -> None:
-    """Send heartbeats now, if this node is the leader."""
-    if core.role is Role.LEADER:
-        bcast_heartbeat(core)
 
 
 def handle_beat(core: RaftCore, _message: Message) -> None:
@@ -109,17 +103,12 @@ def recheck_acks_after_conf_change(core: RaftCore) -> None:
         record_read_ack(core, core.id, token)
 
 
-def handle_read_index_as_follower(core: RaftCore, message: Message) -> None:
+def forward_read_index(core: RaftCore, message: Message) -> None:
     """Forward a read to the leader, or drop it if no leader is known."""
     if core.leader_id == INVALID_ID:
         core.drop_read(message)
     else:
         core.send(replace(message, to=core.leader_id))
-
-
-def handle_read_index_as_candidate(core: RaftCore, message: Message) -> None:
-    """Drop a read, because there is no leader."""
-    core.drop_read(message)
 
 
 def handle_read_index_response(core: RaftCore, message: Message) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import cast
 
-from raftify.core.apply_conf_change import post_conf_change
 from raftify.core.progress import ProgressState
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import (
@@ -115,7 +114,6 @@ def restore(core: RaftCore, snapshot: Snapshot) -> bool:
         return False
     log.restore(snapshot)
     core.restore_conf_state(conf_state, log.last_index())
-    post_conf_change(core)
     if (own := core.tracker.get(core.id)) is not None:
         own.maybe_update(own.next_idx - 1)
     core.pending_request_snapshot = INVALID_INDEX

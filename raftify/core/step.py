@@ -15,10 +15,8 @@ from typing import Final
 
 from raftify.core import election, follower, leader, read_index
 from raftify.core.confchange import restore
-from raftify.core.election import check_term
 from raftify.core.progress import ProgressTracker
 from raftify.core.raft_core import Handler, HandlerTables
-from raftify.core.read_index import handle_beat
 from raftify.core.replication import handle_append_response
 from raftify.core.runs import are_consecutive
 from raftify.core.snapshot import handle_snapshot_status
@@ -35,32 +33,27 @@ _ALL_ROLES: Final[Mapping[MessageType, Handler]] = {
     MessageType.REQUEST_PRE_VOTE: election.handle_vote_request,
 }
 
-_FOLLOWER: Final[Mapping[MessageType, Handler]] = {
+#: A candidate knows no leader, so it drops proposals and reads like a follower without one.
+_NOT_LEADER: Final[Mapping[MessageType, Handler]] = {
     **_ALL_ROLES,
     MessageType.HUP: election.handle_hup,
-    MessageType.PROPOSE: follower.follower_propose,
-    MessageType.APPEND: follower.follower_append,
-    MessageType.HEARTBEAT: follower.follower_heartbeat,
-    MessageType.SNAPSHOT: follower.follower_snapshot,
-    MessageType.TRANSFER_LEADER: leader.handle_transfer_leader_as_follower,
-    MessageType.TIMEOUT_NOW: leader.handle_timeout_now,
-    MessageType.READ_INDEX: read_index.handle_read_index_as_follower,
-    MessageType.READ_INDEX_RESP: read_index.handle_read_index_response,
+    MessageType.PROPOSE: follower.forward_proposal,
+    MessageType.APPEND: follower.handle_append_entries,
+    MessageType.HEARTBEAT: follower.handle_heartbeat,
+    MessageType.SNAPSHOT: follower.handle_snapshot_message,
+    MessageType.READ_INDEX: read_index.forward_read_index,
 }
 
-_CANDIDATES: Final[Mapping[MessageType, Handler]] = {
-    **_ALL_ROLES,
-    MessageType.HUP: election.handle_hup,
-    MessageType.PROPOSE: follower.candidate_propose,
-    MessageType.APPEND: follower.candidate_append,
-    MessageType.HEARTBEAT: follower.candidate_heartbeat,
-    MessageType.SNAPSHOT: follower.candidate_snapshot,
-    MessageType.READ_INDEX: read_index.handle_read_index_as_candidate,
+_FOLLOWER: Final[Mapping[MessageType, Handler]] = {
+    **_NOT_LEADER,
+    MessageType.TRANSFER_LEADER: leader.handle_transfer_leader_as_follower,
+    MessageType.TIMEOUT_NOW: leader.handle_timeout_now,
+    MessageType.READ_INDEX_RESP: read_index.handle_read_index_response,
 }
 
 _LEADER: Final[Mapping[MessageType, Handler]] = {
     **_ALL_ROLES,
-    MessageType.BEAT: handle_beat,
+    MessageType.BEAT: read_index.handle_beat,
     MessageType.CHECK_QUORUM: leader.handle_check_quorum,
     MessageType.PROPOSE: leader.handle_propose,
     MessageType.APPEND_RESPONSE: handle_append_response,
@@ -77,18 +70,18 @@ BY_ROLE: Final[Mapping[Role, Mapping[MessageType, Handler]]] = MappingProxyType(
     {
         Role.FOLLOWER: _FOLLOWER,
         Role.PRE_CANDIDATE: {
-            **_CANDIDATES,
+            **_NOT_LEADER,
             MessageType.REQUEST_PRE_VOTE_RESPONSE: election.handle_vote_response,
         },
         Role.CANDIDATE: {
-            **_CANDIDATES,
+            **_NOT_LEADER,
             MessageType.REQUEST_VOTE_RESPONSE: election.handle_vote_response,
         },
         Role.LEADER: _LEADER,
     }
 )
 
-HANDLERS: Final = HandlerTables(BY_ROLE, check_term)
+HANDLERS: Final = HandlerTables(BY_ROLE, election.check_term)
 
 
 def validate_message(message: Message) -> None:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from raftify.core.progress import Progress, ProgressState
+from raftify.core.quorum import AckedIndex, JointConfig, MajorityConfig
 from raftify.core.raw_node import describe_conf_state
 from raftify.core.ready import Ready
 from raftify.core.types import Entry, EntryType, HardState, Message, Snapshot, SoftState
@@ -101,3 +104,23 @@ def describe_ready(ready: Ready) -> str:
     lines += [f"send {describe_message(message)}" for message in ready.messages]
     lines += [f"send when synced {describe_message(m)}" for m in ready.persisted_messages]
     return "\n".join(lines)
+
+
+def describe_quorum(config: MajorityConfig | JointConfig, acked: Mapping[int, AckedIndex]) -> str:
+    """Return a diagram with a line per voter: the bar counts the voters with a lower index."""
+    voters = config.ids() if isinstance(config, JointConfig) else config.voters
+    if not voters:
+        return "<empty majority quorum>"
+    size = len(voters)
+    indices = sorted(acked.get(node_id, AckedIndex()).matched for node_id in voters)
+    lines = [f"{' ' * size}    idx\n"]
+    for node_id in sorted(voters):
+        if node_id in acked:
+            index = acked[node_id].matched
+            lower = indices.index(index)
+            bar = f"{'x' * lower}>{' ' * (size - lower)}"
+        else:
+            index = 0
+            bar = f"?{' ' * size}"
+        lines.append(f"{bar} {index:>5}    (id={node_id})\n")
+    return "".join(lines)

@@ -10,6 +10,7 @@ import pytest
 
 from raftify.core.quorum import UNBOUNDED_INDEX, AckedIndex, JointConfig, MajorityConfig
 from tests.core.datadriven import Directive, conformance_files, run
+from tests.core.describe import describe_quorum
 
 EMPTY = MajorityConfig()
 
@@ -49,7 +50,7 @@ def handle(directive: Directive) -> str:
     if directive.command == "group_committed":
         return committed(config, joint, acked, use_group_commit=True)
     assert directive.command == "committed"
-    diagram = (config if joint is None else joint).describe(acked)
+    diagram = describe_quorum(config if joint is None else joint, acked)
     return diagram + committed(config, joint, acked, use_group_commit=False)
 
 

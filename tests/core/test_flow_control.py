@@ -273,10 +273,10 @@ def test_a_new_leader_counts_only_its_own_entries() -> None:
     state.begin_term(5)
     assert state.maybe_increase_uncommitted_size([Entry(index=6, data=b"x" * 60)])
     old_and_new = [Entry(index=i, data=b"x" * 60) for i in (4, 5, 6)]
-    assert state.maybe_reduce_uncommitted_size(old_and_new)
+    state.maybe_reduce_uncommitted_size(old_and_new)
     assert state.uncommitted_size == 0
-    assert not state.maybe_reduce_uncommitted_size([Entry(index=7, data=b"x")])
-    assert state.maybe_reduce_uncommitted_size([])
+    state.maybe_reduce_uncommitted_size([Entry(index=7, data=b"x")])
+    state.maybe_reduce_uncommitted_size([])
     assert state.uncommitted_size == 0
 
 
@@ -296,7 +296,7 @@ def test_uncommitted_entries_of_an_earlier_term_are_not_counted() -> None:
 def test_without_a_limit_nothing_is_counted() -> None:
     state = UncommittedState(NO_LIMIT)
     assert state.maybe_increase_uncommitted_size([Entry(data=b"x")])
-    assert state.maybe_reduce_uncommitted_size([Entry(data=b"x" * 9)])
+    state.maybe_reduce_uncommitted_size([Entry(data=b"x" * 9)])
     assert state.uncommitted_size == 0
 
 

@@ -11,6 +11,7 @@ from raftify.core.quorum import (
     MajorityConfig,
     VoteResult,
 )
+from tests.core.describe import describe_quorum
 
 
 def joint(incoming: set[int], outgoing: set[int]) -> JointConfig:
@@ -85,7 +86,7 @@ def test_is_joint(config: JointConfig, *, is_joint: bool) -> None:
 
 
 def test_describe_shows_the_voters_of_both_halves() -> None:
-    assert joint({1}, {2}).describe(acked(n1=13, n2=100)) == (
+    assert describe_quorum(joint({1}, {2}), acked(n1=13, n2=100)) == (
         "      idx\n"
         ">      13    (id=1)\n"
         "x>    100    (id=2)\n"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftify.core.quorum import UNBOUNDED_INDEX, AckedIndex, MajorityConfig, VoteResult
+from tests.core.describe import describe_quorum
 
 
 def majority(*voters: int) -> MajorityConfig:
@@ -120,7 +121,7 @@ def test_the_empty_set_wins_every_vote() -> None:
 
 
 def test_describe_shows_ranks_and_missing_voters() -> None:
-    assert majority(1, 2, 3).describe(acked(12, 5, None)) == (
+    assert describe_quorum(majority(1, 2, 3), acked(12, 5, None)) == (
         "       idx\n"
         "xx>     12    (id=1)\n"
         "x>       5    (id=2)\n"
@@ -129,4 +130,4 @@ def test_describe_shows_ranks_and_missing_voters() -> None:
 
 
 def test_describe_of_the_empty_set() -> None:
-    assert MajorityConfig().describe({}) == "<empty majority quorum>"
+    assert describe_quorum(MajorityConfig(), {}) == "<empty majority quorum>"

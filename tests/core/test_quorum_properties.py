@@ -15,6 +15,7 @@ from raftify.core.quorum import (
     MajorityConfig,
     VoteResult,
 )
+from tests.core.describe import describe_quorum
 
 pytestmark = pytest.mark.slow
 
@@ -140,7 +141,7 @@ def test_the_order_of_the_halves_does_not_matter(
     swapped = JointConfig(config.outgoing, config.incoming)
     index = config.committed_index(acked, use_group_commit=grouped)
     assert swapped.committed_index(acked, use_group_commit=grouped) == index
-    assert swapped.describe(acked) == config.describe(acked)
+    assert describe_quorum(swapped, acked) == describe_quorum(config, acked)
 
 
 @given(JOINT_CONFIGS, ACKED, IDS, st.integers(0, 6))

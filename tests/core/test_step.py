@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.raw_node import is_local_msg
 from raftify.core.step import BY_ROLE
-from raftify.core.types import Message, MessageType, Role
+from raftify.core.types import LOCAL_MESSAGE_TYPES, Message, MessageType, Role
 from raftify.errors import MalformedMessage, StepLocalMessage, StepPeerNotFound
 from tests.core.network import make_leader, role, take_messages
 from tests.support.core.memory_storage import MemoryStorage
@@ -65,7 +64,7 @@ LOCAL = {
 
 @pytest.mark.parametrize("msg_type", list(MessageType))
 def test_local_messages_from_another_node_are_rejected(msg_type: MessageType) -> None:
-    assert is_local_msg(msg_type) is (msg_type in LOCAL)
+    assert (msg_type in LOCAL_MESSAGE_TYPES) is (msg_type in LOCAL)
     if msg_type in LOCAL:
         with pytest.raises(StepLocalMessage):
             new_raw_node(initial_storage([1, 2, 3])).step(Message(msg_type, from_=2))

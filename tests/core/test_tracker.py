@@ -84,13 +84,6 @@ def test_an_added_node_counts_as_active_until_the_next_check() -> None:
     assert not tracked.quorum_recently_active(perspective_of=1)
 
 
-def test_clear_removes_everything() -> None:
-    tracked = tracker({1, 2})
-    tracked.record_vote(1, granted=True)
-    tracked.clear()
-    assert (tracked.conf, tracked.progress, tracked.votes) == (Configuration(), {}, {})
-
-
 def test_a_commit_needs_a_majority_of_the_voters() -> None:
     tracked = tracker({1, 2, 3}, learners=frozenset({4, 5}))
     matched(tracked, n1=9, n4=9, n5=9)
