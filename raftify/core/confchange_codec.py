@@ -1,7 +1,13 @@
 """Encoding of membership changes in entries, compatible with `eraftpb.proto`.
 
-The core does not use the protobuf library here, because all nodes must decode the same change from
-the same bytes, regardless of the library's version. The encoded bytes are those of protobuf.
+This module has its own parser instead of the protobuf library, for two reasons:
+
+- The core uses only the standard library, and cannot leave these bytes to its driver.
+  `RawNode.propose_conf_change` encodes a change, and a leader decodes a forwarded one to check it.
+  `raftify.core` also exports the four functions, for drivers that have no protobuf.
+- All nodes must decode the same change from the same bytes, with any version of protobuf.
+
+The encoded bytes are those of protobuf, and the tests compare both directions with that library.
 Reference: protobuf.dev/programming-guides/encoding.
 """
 
@@ -32,6 +38,7 @@ _MAX_TAG: Final = (1 << 32) - 1
 _MAX_GROUP_DEPTH: Final = 100
 
 _Enum = TypeVar("_Enum", ConfChangeType, ConfChangeTransition)
+_Value = TypeVar("_Value", int, bytes)
 
 
 def encode_conf_change(change: ConfChange) -> bytes:
@@ -68,20 +75,13 @@ def decode_conf_change(data: bytes) -> ConfChange:
     Raises:
         MalformedMessage: `data` is invalid, or contains an unknown type of change.
     """
-    change = ConfChange()
-    change_type = 0
-    for field, value in _fields(data):
-        match field, value:
-            case 1, int():
-                change.id = value
-            case 2, int():
-                change_type = value
-            case 3, int():
-                change.node_id = value
-            case 4, bytes():
-                change.context = value
-    change.change_type = _enum(ConfChangeType, change_type)
-    return change
+    fields = list(_fields(data))
+    return ConfChange(
+        id=_value(fields, 1, 0),
+        change_type=_enum(ConfChangeType, _value(fields, 2, 0)),
+        node_id=_value(fields, 3, 0),
+        context=_value(fields, 4, b""),
+    )
 
 
 def decode_conf_change_v2(data: bytes) -> ConfChangeV2:
@@ -90,31 +90,24 @@ def decode_conf_change_v2(data: bytes) -> ConfChangeV2:
     Raises:
         MalformedMessage: `data` is invalid, or contains an unknown type of change.
     """
-    change = ConfChangeV2()
-    transition = 0
-    changes: list[ConfChangeSingle] = []
-    for field, value in _fields(data):
-        match field, value:
-            case 1, int():
-                transition = value
-            case 2, bytes():
-                changes.append(_decode_single(value))
-            case 3, bytes():
-                change.context = value
-    change.transition = _enum(ConfChangeTransition, transition)
-    change.changes = tuple(changes)
-    return change
+    fields = list(_fields(data))
+    singles = [value for field, value in fields if field == 2 and isinstance(value, bytes)]
+    return ConfChangeV2(
+        transition=_enum(ConfChangeTransition, _value(fields, 1, 0)),
+        changes=tuple(map(_decode_single, singles)),
+        context=_value(fields, 3, b""),
+    )
 
 
 def _decode_single(data: bytes) -> ConfChangeSingle:
-    change_type = node_id = 0
-    for field, value in _fields(data):
-        match field, value:
-            case 1, int():
-                change_type = value
-            case 2, int():
-                node_id = value
-    return ConfChangeSingle(_enum(ConfChangeType, change_type), node_id)
+    fields = list(_fields(data))
+    return ConfChangeSingle(_enum(ConfChangeType, _value(fields, 1, 0)), _value(fields, 2, 0))
+
+
+def _value(fields: list[tuple[int, int | bytes]], number: int, default: _Value) -> _Value:
+    """Return the field `number`. As in protobuf, its last value of the right type counts."""
+    values = (value for field, value in reversed(fields) if field == number)
+    return next((value for value in values if isinstance(value, type(default))), default)
 
 
 def into_v2(change: ConfChange | ConfChangeV2) -> ConfChangeV2:
