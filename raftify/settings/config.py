@@ -46,7 +46,7 @@ from typing import Any, Final, Self, Union, cast, get_args, get_origin, get_type
 from raftify.core.config import RaftConfig, ReadOnlyOption
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool, user_path
-from raftify.settings.peers import Address, InitialRole, Peer, Peers
+from raftify.settings.peers import Address, Peer, Peers, parse_role
 from raftify.settings.tls import (
     Secret,
     Secrets,
@@ -113,8 +113,9 @@ _SERVICE_HOST: Final = "SERVICE_HOST"
 _KUBERNETES_SERVICE: Final = re.compile(
     r"SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?"
 )
-_TRUE: Final = frozenset({"1", "true", "yes", "on"})
-_FALSE: Final = frozenset({"0", "false", "no", "off"})
+_TRUE: Final = ("1", "true", "yes", "on")
+_FALSE: Final = ("0", "false", "no", "off")
+_BOOLEANS: Final = dict.fromkeys(_TRUE, True) | dict.fromkeys(_FALSE, False)
 _PEER_KEYS: Final = ("node_id", "address", "role", "metadata")
 _TYPE_NAMES: Final = {
     int: "a whole number",
@@ -532,8 +533,7 @@ def initial_peers_of(config: Config) -> Peers | None:
 @cache
 def _hints() -> dict[str, object]:
     """Return the type of each setting."""
-    hints = get_type_hints(Config)
-    return {setting.name: hints[setting.name] for setting in fields(Config)}
+    return get_type_hints(Config)
 
 
 # -- the protection of a node or client --------------------------------------------------------
@@ -776,13 +776,9 @@ def parse_text(kind: type, text: str, name: str) -> object:
     """Convert the text of the setting `name` to `kind`. Raises ConfigError if it is invalid."""
     if kind in (str, Path):
         return text
-    if kind is bool:
-        if text.lower() in _TRUE | _FALSE:
-            return text.lower() in _TRUE
-        raise ConfigError(f"{name} must be true or false, not {text!r}")
     try:
-        return kind(text)
-    except ValueError:
+        return _BOOLEANS[text.lower()] if kind is bool else kind(text)
+    except (KeyError, ValueError):
         raise ConfigError(f"{name} must be {_type_name(kind)}, not {text!r}") from None
 
 
@@ -827,7 +823,7 @@ def _parse_peer(text: str) -> Peer:
     address, _, role = location.strip().partition("/")
     if not equals or not node_id.strip().isdecimal():
         raise ConfigError(f"invalid peer {text.strip()!r}: write it as '1=host:port'")
-    return Peer(int(node_id), address, initial_role=_parse_role(role))
+    return Peer(int(node_id), address, initial_role=parse_role(role.strip().lower()))
 
 
 def _convert_peer(table: Mapping[str, Any]) -> Peer:
@@ -839,13 +835,5 @@ def _convert_peer(table: Mapping[str, Any]) -> Peer:
         if key not in table:
             raise ConfigError(f"a peer has no {key}")
     metadata = str(table.get("metadata", "")).encode()
-    role = _parse_role(str(table.get("role", "")))
+    role = parse_role(str(table.get("role", "")).strip().lower())
     return Peer(table["node_id"], table["address"], metadata=metadata, initial_role=role)
-
-
-def _parse_role(text: str) -> InitialRole:
-    try:
-        return InitialRole(text.strip().lower() or InitialRole.VOTER)
-    except ValueError:
-        roles = ", ".join(InitialRole)
-        raise ConfigError(f"the role of a peer must be one of {roles}, not {text!r}") from None

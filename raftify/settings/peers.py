@@ -42,7 +42,7 @@ from typing import Final
 
 from raftify.core.types import ConfState
 from raftify.errors import ConfChangeRejected, ConfigError
-from raftify.errors.arguments import whole_number
+from raftify.errors.arguments import short_repr, whole_number
 from raftify.errors.text import short_line
 
 #: The feature levels that this release supports, each with the first release that has it. See
@@ -135,6 +135,15 @@ class Peer:
     def address_for_members(self) -> str:
         """The address to which the other members connect."""
         return self.peer_address or self.address
+
+
+def parse_role(text: str) -> InitialRole:
+    """Return the role with this value, or VOTER for "". Raises ConfigError."""
+    try:
+        return InitialRole(text or InitialRole.VOTER)
+    except ValueError:
+        roles = ", ".join(InitialRole)
+        raise ConfigError(f"the role of a peer must be one of {roles}, not {text!r:.60}") from None
 
 
 def fingerprint(store_id: str) -> str:
@@ -235,9 +244,7 @@ def check_name(what: str, name: object) -> None:
 def check_node_id(node_id: int) -> None:
     """Check that `node_id` is an integer from 1 to 2**63 - 1."""
     if not 1 <= whole_number("a node id", node_id) < 1 << 63:
-        # Python refuses to print integers of more than 4300 digits.
-        is_huge = node_id.bit_length() > 128
-        shown = "a larger one" if is_huge else f"{node_id!r:.60}"
+        shown = short_repr(node_id)
         raise ConfigError(f"a node id must be an integer from 1 to 2**63 - 1, not {shown}")
 
 

@@ -451,10 +451,8 @@ def _cached_handshake(
     server_end = server.wrap_bio(to_server, to_client, server_side=True)
     for _ in range(3):  # ClientHello, ServerHello, client certificate
         for end in (client_end, server_end):
-            try:
+            with suppress(ssl.SSLWantReadError):
                 end.do_handshake()
-            except ssl.SSLWantReadError:
-                continue
     return dict((server_end if as_client else client_end).getpeercert() or {})
 
 

@@ -60,7 +60,6 @@ _SESSION_SLOTS: Final = 4
 _EARLY: Final = Struct("<8s?QQI8sQ")
 _LATER: Final = Struct("<8sQQ8sQ")
 _EARLY_HEADER_BYTES: Final = 61
-_LATER_HEADER_BYTES: Final = 56
 #: The session ids that mark an entry without a session, by their early value. Escaped data had 3.
 #: With 2, a header was invalid unless the add-on had written it. Like 1, it then had no effect.
 _ADD_ON_ID: Final = 2
@@ -84,8 +83,6 @@ _LEADER_DIGEST_TAG: Final = b"\x22"
 #: The wall clock, the owner, the session id, the number, and the lowest pending number.
 _LOST_HEADER: Final = Struct("<8xQ8x8sQQQ")
 _ID: Final = slice(32, 40)
-#: Microseconds without a request after which a session can have expired.
-_IDLE: Final = 600_000_000
 #: Microseconds within which a client sends its request after a registration or an expiry.
 _SOON: Final = 60_000_000
 
@@ -410,7 +407,7 @@ def translate_command(data: bytes) -> bytes:
 
 def _has_stamp(entry: bytes) -> bool:
     """Return True if a leader of either kind has written the time into the header."""
-    return len(entry) >= _LATER_HEADER_BYTES and any(entry[9:24])
+    return len(entry) >= _HEADER.size and any(entry[9:24])
 
 
 def _has_early_layout(entry: bytes) -> bool:
@@ -517,7 +514,7 @@ class LostSessions:
         if session.first_index == index:
             is_suspect = not self._can_have_failed(lowest)
         else:
-            is_suspect = abs(self._time - session.time) > _IDLE
+            is_suspect = abs(self._time - session.time) > _TTL
         if is_suspect:
             self._suspects[call].append(_Suspect(index, self._time, lowest, session))
 

@@ -726,12 +726,14 @@ def numbered_members(schemas: bytes) -> frozenset[tuple[str, str, int]]:
 
 def _classes_of(base: type | UnionType) -> list[type]:
     """Return the dataclasses and models among a class or a union, and among their subclasses."""
-    kinds: list[Any] = [*get_args(base)] or [base]
+    return list(filter(is_record, _with_subclasses([*get_args(base)] or [base])))
+
+
+def _with_subclasses(kinds: list[Any]) -> list[Any]:
     for kind in kinds:
         kinds += kind.__subclasses__()
     # `slots=True` creates a class twice. The later one counts.
-    found = {(kind.__module__, kind.__qualname__): kind for kind in kinds}
-    return list(filter(is_record, found.values()))
+    return [*{_full_name(kind): kind for kind in kinds}.values()]
 
 
 # -- rejections --------------------------------------------------------------------------------
@@ -890,12 +892,8 @@ def _names_of(kind: type) -> list[str]:
 
 def _classes_by_name() -> defaultdict[str, list[type[RejectEntry]]]:
     """Return the imported subclasses of RejectEntry, by their full and their short names."""
-    kinds = RejectEntry.__subclasses__()
-    for kind in kinds:
-        kinds += kind.__subclasses__()
     classes = defaultdict(list)
-    # `slots=True` creates a class twice. The later one counts.
-    for name, kind in {_full_name(kind): kind for kind in kinds}.items():
-        classes[name].append(kind)
+    for kind in _with_subclasses(RejectEntry.__subclasses__()):
+        classes[_full_name(kind)].append(kind)
         classes[kind.__name__].append(kind)
     return classes

@@ -328,7 +328,7 @@ class TextDecoder:
     def decode(self, data: bytes | msgspec.Raw) -> Any:
         """Return the value. Raise ZoneError, or msgspec.ValidationError for a wrong type."""
         value = _decode(data)
-        exact = SchemaCheck(self._schema).parse(data, self._shape) if self._has_decimals else value
+        exact = SchemaCheck(self._schema).parse(self._shape, data) if self._has_decimals else value
         plain = self._restore(self._shape, value, exact)
         return msgspec.convert(plain, self._kind, str_keys=True)
 

@@ -459,29 +459,26 @@ class SchemaCheck:
     def run(self, name: str, data: bytes | msgspec.Raw) -> Hashable:
         """Return the meaning of the fields `data`. Raise ValueError unless `name` reads all."""
         self._is_long = len(data) >= _LONG_BYTES
-        self.values = self.parse(data)
+        self.values = self.parse(_ENTRY, data)
         return self._read(_ENTRY, [self.values], name)[0]
 
-    def parse(self, data: bytes | msgspec.Raw, shape: Shape = _ENTRY) -> Any:
+    def parse(self, shape: Shape, data: bytes | msgspec.Raw) -> Any:
         """Like `decode_exactly`, but a long list of plain values stays JSON, like a fraction."""
-        return self._parse(shape, data)
-
-    def _parse(self, shape: Shape, data: bytes | msgspec.Raw) -> Any:
         if len(data) < _LONG_BYTES or shape.is_any or memoryview(data)[0] not in b"[{":
             return decode_exactly(data)
         if is_plain_list(shape) and memoryview(data)[0] in b"[":
             return data
         parts = _decode_level(data)
         if isinstance(parts, list):
-            return [*map(self._parse, shape.item_shapes(len(parts)) or repeat(_ANY), parts)]
+            return [*map(self.parse, shape.item_shapes(len(parts)) or repeat(_ANY), parts)]
         if shape.mapping is not None:
-            return {key: self._parse(shape.mapping[1], part) for key, part in parts.items()}
+            return {key: self.parse(shape.mapping[1], part) for key, part in parts.items()}
         shapes = {}
         for record in (self._schema[position] for position in shape.records):
             name, tag = record.tag or ("", None)
             if name not in parts or _decode(parts[name]) == tag:
                 shapes = {name: each.shape for name, each in record.fields.items()}
-        return {name: self._parse(shapes.get(name, _ANY), part) for name, part in parts.items()}
+        return {name: self.parse(shapes.get(name, _ANY), part) for name, part in parts.items()}
 
     def fields_with_default(self) -> list[str]:
         """Return the path of each field that has its default in each place of the entry."""

@@ -115,9 +115,7 @@ class DatabaseFile:
         ConfigError: the file was created with another `schema`.
     """
 
-    def __init__(
-        self, path: Path | None, schema: str, configure: Callable[[sqlite3.Connection], None]
-    ) -> None:
+    def __init__(self, path: Path | None, schema: str, configure: _Configure) -> None:
         resources = ExitStack()
         self.close = weakref.finalize(self, resources.close)
         self._schema_hash = _hash_of(schema)
@@ -274,7 +272,7 @@ def _hash_of(schema: str) -> str:
 class _Connections:
     """Opens the connections to the file `path`, on any thread, and closes them together."""
 
-    def __init__(self, path: Path, configure: Callable[[sqlite3.Connection], None]) -> None:
+    def __init__(self, path: Path, configure: _Configure) -> None:
         self.descriptor = _Descriptor.of(path)
         self._uri = path.as_uri()
         # A finalizer keeps this object, and must not keep the state machine.
@@ -447,7 +445,7 @@ class Adoption:
         self._original = _open_unchanged(path)
         self._data_version = self._original.own("PRAGMA data_version")
 
-    def prepare(self, schema: str, configure: Callable[[sqlite3.Connection], None]) -> None:
+    def prepare(self, schema: str, configure: _Configure) -> None:
         """Write and check the copy. Raises ConfigError."""
         first = self.copy.with_name(f"{self.copy.name}-first")
         with closing(Connection(first)) as db:
@@ -469,7 +467,7 @@ class Adoption:
         with closing(Connection(self.copy)) as db:
             add_own_table(db, schema)
 
-    def _check(self, db: Connection, configure: Callable[[sqlite3.Connection], None]) -> None:
+    def _check(self, db: Connection, configure: _Configure) -> None:
         if db.own("PRAGMA encoding") != [("UTF-8",)]:  # a new member could not restore it
             raise ConfigError(
                 f"{self._path} stores its texts in UTF-16. Convert it with `sqlite3 OLD .dump | "
@@ -481,9 +479,7 @@ class Adoption:
                 "`.recover` of the program sqlite3"
             )
 
-    def _compare(
-        self, db: Connection, schema: str, configure: Callable[[sqlite3.Connection], None]
-    ) -> None:
+    def _compare(self, db: Connection, schema: str, configure: _Configure) -> None:
         """Raise for other tables than those of `schema`, because the code is written for these."""
         with closing(DatabaseFile(None, schema, configure)) as new:
             new.writer.text_factory = str
