@@ -6,10 +6,13 @@ differently, and gives no warning.
 
 from __future__ import annotations
 
+import inspect
 import re
 import textwrap
 from importlib import import_module
 from pathlib import Path
+
+from raftify.state_machine import AbstractStateMachine, hooks
 
 #: The start of an indented block after a paragraph.
 _CODE_BLOCK = re.compile(r"(?m)^(\S.*\n\n)(?=    )")
@@ -26,6 +29,8 @@ _VALUES = ("attribute", "data", "property")
 
 def convert(kind: str, name: str, text: str) -> str:
     """Return the docstring `text` for napoleon. `kind` is autodoc's, such as "method"."""
+    if kind == "class" and name.endswith(".AbstractStateMachine"):
+        text = f"{text.rstrip()}\n{_attributes_of_hooks()}\n"
     if kind == "data":
         text = _comment_of(name) or text
     if kind in _VALUES and text.startswith("Alias for field number"):  # of a NamedTuple
@@ -47,6 +52,16 @@ def invalid_items(text: str) -> list[str]:
     """
     lines = [line for items in _ITEMS.findall(text) for line in items.splitlines()]
     return [line.strip() for line in lines if not (line.startswith(" " * 5) or _ITEM.match(line))]
+
+
+def _attributes_of_hooks() -> str:
+    """Return the items that continue "Attributes", the last section of `AbstractStateMachine`.
+
+    Autodoc shows the methods that the class inherits, but not the docstrings of its base classes.
+    """
+    bases = [each for each in AbstractStateMachine.__bases__ if each.__module__ == hooks.__name__]
+    texts = [inspect.getdoc(base) or "" for base in bases]
+    return "\n".join(items for text in texts for items in _ITEMS.findall(text))
 
 
 def _comment_of(name: str) -> str:

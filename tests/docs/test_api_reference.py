@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
+
 import pytest
 
+from raftify import AbstractStateMachine
 from scripts.docs_site.docstrings import convert, invalid_items
 from scripts.docs_site.tasks import by_task
 
@@ -20,6 +23,16 @@ def test_the_names_of_an_item_must_be_on_one_line() -> None:
     assert not invalid_items("Raises:\n    NoLeader, Overloaded: one\n        sentence.\n\nText.")
     text = "Raises:\n    ConfigError, NoLeader,\n    OutcomeUnknown: a reason.\n"
     assert invalid_items(text) == ["ConfigError, NoLeader,"]
+
+
+def test_the_page_of_the_state_machine_describes_the_inherited_attributes() -> None:
+    text = convert("class", "raftify.AbstractStateMachine", inspect.getdoc(AbstractStateMachine))
+    attributes = text.partition("\nAttributes:\n")[2].rstrip()
+    assert all(line.startswith("    ") for line in attributes.split("\n"))
+    for base in AbstractStateMachine.__mro__:
+        for name in inspect.get_annotations(base):
+            assert f"    {name}: " in attributes
+    assert not invalid_items(text)
 
 
 def test_a_list_of_files_becomes_one_block() -> None:
