@@ -11,8 +11,8 @@ thread. gRPC waits for events in C code, which would stop all of them, including
   locks and events with the program, and those of eventlet fail between native threads.
 
 A process uses gevent if gevent has patched `threading` or `socket`. Each refusal is a ConfigError.
-This module only detects the patches and provides the two classes. `api/blocking.py` and the
-transport's `channel.py` use them.
+This module only detects the patches and provides the two classes. `api/blocking.py` and
+`transport/connection/channel.py` use them.
 """
 
 from __future__ import annotations

@@ -105,41 +105,27 @@ class _ConfigurationBuilder:
     def apply(self, changes: Iterable[ConfChangeSingle]) -> None:
         """Apply `changes` in order. They only affect the voters of the incoming half."""
         for change in changes:
-            node_id = change.node_id
-            if node_id == 0:
-                # An application sets the id of a committed change to 0 to cancel it.
-                continue
-            if change.change_type is ConfChangeType.ADD_NODE:
-                self._make_voter(node_id)
-            elif change.change_type is ConfChangeType.ADD_LEARNER_NODE:
-                self._make_learner(node_id)
-            else:
-                self._remove(node_id)
+            # An application sets the id of a committed change to 0 to cancel it.
+            if change.node_id != 0:
+                self._apply_single(change.change_type, change.node_id)
         if not self.incoming:
             raise ConfChangeRejected("removed all voters")
 
-    def _make_voter(self, node_id: int) -> None:
-        self._clear_role(node_id)
-        self.incoming.add(node_id)
-        self._track(node_id)
-
-    def _make_learner(self, node_id: int) -> None:
-        self._clear_role(node_id)
-        # A voter of the outgoing half becomes a learner when the joint configuration ends.
-        is_outgoing_voter = node_id in self.outgoing
-        (self.learners_next if is_outgoing_voter else self.learners).add(node_id)
-        self._track(node_id)
-
-    def _remove(self, node_id: int) -> None:
-        self._clear_role(node_id)
-        # The outgoing half still needs the progress of its voters.
-        if node_id in self.tracked and node_id not in self.outgoing:
-            self.untrack(node_id)
-
-    def _clear_role(self, node_id: int) -> None:
+    def _apply_single(self, change_type: ConfChangeType, node_id: int) -> None:
         self.incoming.discard(node_id)
         self.learners.discard(node_id)
         self.learners_next.discard(node_id)
+        is_outgoing_voter = node_id in self.outgoing
+        if change_type is ConfChangeType.ADD_NODE:
+            self.incoming.add(node_id)
+            self._track(node_id)
+        elif change_type is ConfChangeType.ADD_LEARNER_NODE:
+            # A voter of the outgoing half becomes a learner when the joint configuration ends.
+            (self.learners_next if is_outgoing_voter else self.learners).add(node_id)
+            self._track(node_id)
+        elif node_id in self.tracked and not is_outgoing_voter:
+            # The outgoing half still needs the progress of its voters, so these stay.
+            self.untrack(node_id)
 
     def _track(self, node_id: int) -> None:
         if node_id not in self.tracked:

@@ -245,10 +245,9 @@ def handle_transfer_leader_as_leader(core: RaftCore, message: Message) -> None:
     progress = core.tracker.get(transferee)
     if progress is None or transferee in core.tracker.conf.learners:
         return
-    if core.lead_transferee is not None:
-        if core.lead_transferee == transferee:
-            return
-        core.abort_leader_transfer()
+    if core.lead_transferee == transferee:
+        return
+    core.abort_leader_transfer()
     if transferee == core.id:
         return
     core.election_elapsed = 0

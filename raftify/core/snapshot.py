@@ -34,7 +34,6 @@ def request_snapshot(core: RaftCore) -> None:
         raise Rejected("another snapshot is already pending")
     if log.last_term() != core.term:
         raise Rejected("the log has no entry of the current leader's term yet; retry later")
-    core.pending_request_snapshot = log.last_index()
     send_request_snapshot(core)
 
 

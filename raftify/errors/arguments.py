@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from importlib.util import find_spec
 from inspect import Signature, iscoroutinefunction, signature
 from numbers import Integral
@@ -85,8 +86,7 @@ def user_path(name: str, value: object, *, absolute: bool = True) -> Path:
         raise ConfigError(f"{name} must be a path, not {value!r:.60}")
     if "\0" in given:
         raise ConfigError(f"{name} {given!r:.60} is not a valid path: it has a null byte")
-    if not _is_utf8(given):
-        raise _not_utf8(name, given)
+    _check_utf8(name, given)
     try:
         path = Path(given).expanduser() if given.startswith("~") else Path(given)
     except RuntimeError:
@@ -98,22 +98,17 @@ def user_path(name: str, value: object, *, absolute: bool = True) -> Path:
     except FileNotFoundError:
         # The working directory was deleted. Only an access to the path is an error.
         return path
-    if not _is_utf8(str(complete)):
-        raise _not_utf8(name, str(complete))
+    _check_utf8(name, str(complete))
     # `Path` turns "./~" into "~". A second call would mistake that for the home directory.
     return complete if absolute or str(path).startswith("~") else path
 
 
-def _is_utf8(path: str) -> bool:
-    """Return True if the file system stores `path` as valid UTF-8."""
-    try:
-        return os.fsencode(path) == path.encode()
-    except UnicodeEncodeError:
-        return False
-
-
-def _not_utf8(name: str, path: str) -> ConfigError:
-    return ConfigError(
+def _check_utf8(name: str, path: str) -> None:
+    """Raise ConfigError unless the file system stores `path` as valid UTF-8."""
+    with suppress(UnicodeEncodeError):
+        if os.fsencode(path) == path.encode():
+            return
+    raise ConfigError(
         f"{name} {path!a:.200} is not a valid path, because it is not UTF-8: rename the file or "
         "directory. If the name is correct, set the variable PYTHONUTF8=1"
     )

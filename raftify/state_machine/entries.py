@@ -8,8 +8,7 @@ member encodes the result directly after `apply`, and the caller decodes it with
 log and the transport see only bytes, and a caller never gets an object of the state. Queries
 with `query_type` work in the same way.
 
-A typed rejection travels in the same way: `details_of` describes it on the member, and `for_caller`
-restores it.
+A typed rejection is bytes on its way, too: `details_of` describes it, and `for_caller` restores it.
 
 `encoding/` has the default JSON. It loads msgspec, so it is imported only for a class that needs
 it.

@@ -56,6 +56,7 @@ _MAX_PENDING: Final = 65_536
 _MAX_SLOTS: Final = 262_144
 #: The slots that a session takes without its requests.
 _SESSION_SLOTS: Final = 4
+
 #: The beginning of each header, up to the session id.
 _EARLY: Final = Struct("<8s?QQI8sQ")
 _LATER: Final = Struct("<8sQQ8sQ")
@@ -80,8 +81,7 @@ _FIRST_SET_TIME: Final = 1e9
 _EARLY_DIGEST_TAG: Final = b"\x2a"
 _LEADER_DIGEST_TAG: Final = b"\x22"
 
-#: The wall clock, the owner, the session id, the number, and the lowest pending number.
-_LOST_HEADER: Final = Struct("<8xQ8x8sQQQ")
+#: The place of the session id in `_HEADER`.
 _ID: Final = slice(32, 40)
 #: Microseconds within which a client sends its request after a registration or an expiry.
 _SOON: Final = 60_000_000
@@ -488,7 +488,7 @@ class LostSessions:
             self._empty_count += not (entry.data or entry.context)
             if not _has_header(entry):
                 continue
-            time, owner, session_id, number, lowest = _LOST_HEADER.unpack_from(entry.data)
+            time, _, owner, session_id, number, lowest = _HEADER.unpack_from(entry.data)
             self._time = time or self._time
             if session_id == _OPEN:
                 self._last_open = entry.index
@@ -496,7 +496,7 @@ class LostSessions:
             elif session_id > _ESCAPE:
                 session = self._sessions.setdefault(session_id, _LostSession(entry.index))
                 if lowest:  # a session cannot expire before its first request has ended
-                    call = owner, number, hash(entry.data[_LOST_HEADER.size :])
+                    call = owner, number, hash(entry.data[_HEADER.size :])
                     self._find_expiry(entry.index, session, call, lowest)
                 self._count(entry.index, session, number, lowest)
 
@@ -536,7 +536,7 @@ class LostSessions:
     def repair(self, entry: Entry) -> Entry:
         if entry.index < self.first_rejected or not _has_header(entry):
             return entry
-        session_id = _LOST_HEADER.unpack_from(entry.data)[2]
+        session_id = _HEADER.unpack_from(entry.data)[3]
         if (session := self._sessions.get(session_id)) is None:
             return entry
         if entry.index >= session.expired_at or entry.index in self._repetitions:
@@ -571,7 +571,7 @@ class _Suspect(NamedTuple):
 
 
 def _has_header(entry: Entry) -> bool:
-    return entry.data.startswith(PREFIX) and len(entry.data) >= _LOST_HEADER.size
+    return entry.data.startswith(PREFIX) and len(entry.data) >= _HEADER.size
 
 
 # -- refused data ------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ Three mechanisms do that, because each misses something:
 - The cursors record each fault of the machine. If `apply` caught a full disk and continued, this
   member alone would have another state.
 
-So the cause of an error decides its result:
+The cause of an error of SQLite decides its result:
 
 | Cause | Example | Result |
 |---|---|---|
