@@ -1,4 +1,4 @@
-"""Output of `raftify-cli`: tables for people, JSON lines for scripts, and progress reports.
+"""Output of `raftify-cli`: tables for people, JSON lines for scripts, progress, and the log.
 
 Results go to standard output. Warnings and progress go to standard error, so that a script can
 parse the results.
@@ -6,6 +6,14 @@ parse the results.
 Much of the text comes from logs and from the network, and an escape sequence in it could control
 the operator's terminal. So the functions of this module replace or escape control characters. A
 command that calls `print` for such text must call `printable` itself.
+
+A process that raftify owns, such as that of `serve`, also has a log. It goes to standard error, as
+text or as JSON lines. A lasting fault could fill it with one warning. So an equal warning is logged
+at most three times in a minute, and its next line after that minute has the number of omitted ones.
+Warnings that differ only in a duration count as equal.
+
+A write to a pipe blocks while its reader does not read, and would freeze a node. So after
+`queue_logs`, the lines wait in a queue, and a thread writes them.
 """
 
 from __future__ import annotations
@@ -51,6 +59,19 @@ _BYTE_COLUMNS: Final = (
     TransferSpeedColumn(),
     TimeRemainingColumn(),
 )
+
+#: An equal warning is logged at most `_MAX_REPEATS` times within `_REPEAT_SECONDS`.
+_MAX_REPEATS: Final = 3
+_REPEAT_SECONDS: Final = 60.0
+#: The number of different warnings that are counted. The least recent one is forgotten first.
+_MAX_WARNINGS: Final = 256
+#: The number of lines that can wait for the reader of standard error.
+_MAX_LINES: Final = 10_000
+#: Seconds that `flush_logs` waits for that reader.
+_FLUSH_SECONDS: Final = 2.0
+_DURATION: Final = re.compile(r"[\d.]+ m?s\b")
+#: No configuration names this logger, so it shows whether all existing loggers were disabled.
+_UNUSED_LOGGER: Final = logging.getLogger("raftify-unused")
 
 
 class PipedConsole(Console):
@@ -270,30 +291,61 @@ class ProgressReport:
         return update
 
 
-# ==================================================================================================
-"""The log of a process that raftify owns, such as that of `raftify-cli serve`.
-
-The log goes to standard error, as text or as JSON lines. A lasting fault could fill it with one
-warning. So an equal warning is logged at most three times in a minute, and its next line after that
-minute has the number of omitted ones. Warnings that differ only in a duration count as equal.
-
-A write to a pipe blocks while its reader does not read, and would freeze a node. So after
-`queue_logs`, the lines wait in a queue, and a thread writes them.
-"""
+# -- the log ---------------------------------------------------------------------------------
 
 
-#: An equal warning is logged at most `_MAX_REPEATS` times within `_REPEAT_SECONDS`.
-_MAX_REPEATS: Final = 3
-_REPEAT_SECONDS: Final = 60.0
-#: The number of different warnings that are counted. The least recent one is forgotten first.
-_MAX_WARNINGS: Final = 256
-#: The number of lines that can wait for the reader of standard error.
-_MAX_LINES: Final = 10_000
-#: Seconds that `flush_logs` waits for that reader.
-_FLUSH_SECONDS: Final = 2.0
-_DURATION: Final = re.compile(r"[\d.]+ m?s\b")
-#: No configuration names this logger, so it shows whether all existing loggers were disabled.
-_UNUSED_LOGGER: Final = logging.getLogger("raftify-unused")
+def configure_logs(level: int | str, *, as_json: bool) -> None:
+    """Log to standard error. A handler of the user's module stays, unless `as_json` is set."""
+    logging.basicConfig(handlers=[_Handler(as_json=as_json)], force=as_json)
+    logging.getLogger().setLevel(level)
+    if as_json:
+        logging.captureWarnings(capture=True)
+
+
+def logs_json() -> bool:
+    """Return True if `configure_logs` has selected JSON lines in this process."""
+    return any(isinstance(h, _Handler) and h.as_json for h in logging.getLogger().handlers)
+
+
+@contextmanager
+def logs_around_setup(level: int | str, *, as_json: bool) -> Iterator[None]:
+    """Configure the logs. The levels and handlers that the block sets have priority."""
+    logging.root.setLevel(level)
+    if as_json:
+        configure_logs(level, as_json=True)
+    yield
+    _enable_loggers()
+    if not as_json:
+        # This comes last, because the block's `basicConfig` does nothing if there is a handler.
+        configure_logs(logging.root.level, as_json=False)
+
+
+def _enable_loggers() -> None:
+    """Undo the default of `dictConfig` and `fileConfig`, which disable all existing loggers.
+
+    This process has imported raftify and the class before, so both would log nothing.
+    """
+    if _UNUSED_LOGGER.disabled:  # otherwise, a logger is disabled on purpose
+        for logger in [*logging.root.manager.loggerDict.values()]:
+            if isinstance(logger, logging.Logger):
+                logger.disabled = False
+
+
+def queue_logs() -> None:
+    """Let no handler of the root logger wait for standard error or output, also the user's."""
+    for handler in logging.root.handlers:
+        file = getattr(handler, "stream", None)
+        if isinstance(handler, logging.StreamHandler) and file in (sys.stderr, sys.stdout):
+            handler.setStream(_QueuedStream(handler.stream))
+            if sys.platform != "win32":  # a forked process does not have the thread
+                os.register_at_fork(after_in_child=partial(setattr, handler, "stream", file))
+    atexit.register(flush_logs)
+
+
+def flush_logs() -> bool:
+    """Wait briefly until the queued lines are written. Return False if they are not."""
+    streams = [getattr(handler, "stream", None) for handler in logging.root.handlers]
+    return all(s.wait_until_written() for s in streams if isinstance(s, _QueuedStream))
 
 
 @dataclass(slots=True)
@@ -391,57 +443,3 @@ class _QueuedStream(QueueListener):
     def wait_until_written(self) -> bool:
         with self.queue.all_tasks_done:
             return not self.queue.unfinished_tasks or self.queue.all_tasks_done.wait(_FLUSH_SECONDS)
-
-
-def queue_logs() -> None:
-    """Let no handler of the root logger wait for standard error or output, also the user's."""
-    for handler in logging.root.handlers:
-        file = getattr(handler, "stream", None)
-        if isinstance(handler, logging.StreamHandler) and file in (sys.stderr, sys.stdout):
-            handler.setStream(_QueuedStream(handler.stream))
-            if sys.platform != "win32":  # a forked process does not have the thread
-                os.register_at_fork(after_in_child=partial(setattr, handler, "stream", file))
-    atexit.register(flush_logs)
-
-
-def flush_logs() -> bool:
-    """Wait briefly until the queued lines are written. Return False if they are not."""
-    streams = [getattr(handler, "stream", None) for handler in logging.root.handlers]
-    return all(s.wait_until_written() for s in streams if isinstance(s, _QueuedStream))
-
-
-def configure_logs(level: int | str, *, as_json: bool) -> None:
-    """Log to standard error. A handler of the user's module stays, unless `as_json` is set."""
-    logging.basicConfig(handlers=[_Handler(as_json=as_json)], force=as_json)
-    logging.getLogger().setLevel(level)
-    if as_json:
-        logging.captureWarnings(capture=True)
-
-
-def logs_json() -> bool:
-    """Return True if `configure_logs` has selected JSON lines in this process."""
-    return any(isinstance(h, _Handler) and h.as_json for h in logging.getLogger().handlers)
-
-
-@contextmanager
-def logs_around_setup(level: int | str, *, as_json: bool) -> Iterator[None]:
-    """Configure the logs. The levels and handlers that the block sets have priority."""
-    logging.root.setLevel(level)
-    if as_json:
-        configure_logs(level, as_json=True)
-    yield
-    _enable_loggers()
-    if not as_json:
-        # This comes last, because the block's `basicConfig` does nothing if there is a handler.
-        configure_logs(logging.root.level, as_json=False)
-
-
-def _enable_loggers() -> None:
-    """Undo the default of `dictConfig` and `fileConfig`, which disable all existing loggers.
-
-    This process has imported raftify and the class before, so both would log nothing.
-    """
-    if _UNUSED_LOGGER.disabled:  # otherwise, a logger is disabled on purpose
-        for logger in [*logging.root.manager.loggerDict.values()]:
-            if isinstance(logger, logging.Logger):
-                logger.disabled = False

@@ -1,8 +1,8 @@
-"""`survivor` and `check-restore`: the checks before `recover` and `restore` replace a cluster.
+"""The steps around a repair: `survivor`, `check-restore`, the summary of a log, and `set-aside`.
 
 `recover` and `restore` change only one directory. If the old cluster still works, or another
 machine has newer writes, they would create a second cluster or discard acknowledged writes. The
-checks in this module change nothing. `recover` itself calls `check_members`, and `restore` calls
+checks prevent that, and change nothing. `recover` itself calls `check_members`, and `restore` calls
 `prepare_restore`. These can only ask the nodes that run. `survivor` and `check-restore` also look
 at the disks of stopped nodes.
 
@@ -91,27 +91,10 @@ from raftify.storage.records.directory import (
 from raftify.storage.snapshot_files import CONFLICT_FILE
 from raftify.wire.report import NodeReport
 
-# ==================================================================================================
-"""The steps of a repair that run on each machine: summarize the log, and set the directory aside.
+#: Seconds by which the clock of `restore` may be behind that of the member that made the backup.
+_CLOCK_TOLERANCE: Final = 60
 
-The checks in `repair_cluster.py` compare the logs of all machines, but cannot read their disks. So
-`recover --last-entry --json` prints a `LogSummary` on each machine, and the checks decode these
-lines. For example, a summary says that the log of node 2 ends at index 9 in term 3, that its voters
-are a, b and c, and that the node runs.
-
-A node that must start without its data needs an empty directory, but the old data can be the last
-copy of some writes. So `set-aside` renames `data` to `data.old-TIME` instead of deleting it. This
-is not the `set_aside_log` of the storage, with which a node moves a copied log to the subdirectory
-`old-1`. `last_log_set_aside` looks for those subdirectories.
-
-Invariants:
-
-- A summary describes the log that `recover` would continue, also if it is in a subdirectory.
-- An unreadable log and an unreadable summary are errors. Neither counts as "no data".
-- `set-aside` deletes nothing, and does not open the log, so it also accepts a corrupted one.
-- `set-aside` refuses the directory of a running node, and a directory without files of raftify.
-  After a log conflict, it needs `--force`.
-"""
+# -- the summary of one log ------------------------------------------------------------------
 
 
 class LoggedMember(NamedTuple):
@@ -122,42 +105,16 @@ class LoggedMember(NamedTuple):
     address: str
 
 
-def _members(membership: Membership, ids: Sequence[int]) -> list[LoggedMember]:
-    peers = membership.peers
-    return [LoggedMember(i, peers[i].machine_name, str(peers[i].address)) for i in ids]
-
-
-def voter_sets(membership: Membership) -> list[list[LoggedMember]]:
-    """Return the sets that each need a majority: the voters, and the outgoing voters if any."""
-    conf = membership.conf_state
-    return [_members(membership, ids) for ids in (conf.voters, conf.voters_outgoing) if ids]
-
-
-def last_log_set_aside(path: Path, backend: Backend | None) -> Path | None:
-    """Return the newest subdirectory `old-N` whose log is not empty, or None.
-
-    A node sets its log aside after each copy of the directory, also if that log is empty. An empty
-    log must not hide an older one with data.
-    """
-    for old in reversed(logs_set_aside(path)):
-        # A log that cannot be opened counts as not empty. After a crash in `take_back_log`, some of
-        # its files are already moved, and `recover` must continue with this log.
-        with suppress(StorageError, ConfigError), LogReader.open(old, backend) as log:
-            if not log.last_index:
-                continue
-        return old
-    return None
-
-
-def last_term_of(log: LogReader) -> int:
-    """Return the term of the last entry of a log that is not empty."""
-    # If compaction has deleted all entries, the snapshot has the last term.
-    return next(log.entries(max(log.last_index, log.first_index)), log.snapshot.metadata).term
-
-
 @dataclass(frozen=True, slots=True)
 class LogSummary:
     """The end of one machine's log, and its members: the output of `recover --last-entry --json`.
+
+    The checks compare the logs of all machines, but cannot read their disks. So each machine prints
+    its summary, and the checks decode these lines. For example, a summary says that the log of node
+    2 ends at index 9 in term 3, that its voters are a, b and c, and that the node runs.
+
+    A summary describes the log that `recover` would continue, also if it is in a subdirectory. An
+    unreadable log and an unreadable summary are errors. Neither counts as "no data".
 
     Attributes:
         term: the term of the last entry.
@@ -243,6 +200,39 @@ class LogSummary:
         )
 
 
+def _members(membership: Membership, ids: Sequence[int]) -> list[LoggedMember]:
+    peers = membership.peers
+    return [LoggedMember(i, peers[i].machine_name, str(peers[i].address)) for i in ids]
+
+
+def voter_sets(membership: Membership) -> list[list[LoggedMember]]:
+    """Return the sets that each need a majority: the voters, and the outgoing voters if any."""
+    conf = membership.conf_state
+    return [_members(membership, ids) for ids in (conf.voters, conf.voters_outgoing) if ids]
+
+
+def last_log_set_aside(path: Path, backend: Backend | None) -> Path | None:
+    """Return the newest subdirectory `old-N` whose log is not empty, or None.
+
+    A node sets its log aside after each copy of the directory, also if that log is empty. An empty
+    log must not hide an older one with data.
+    """
+    for old in reversed(logs_set_aside(path)):
+        # A log that cannot be opened counts as not empty. After a crash in `take_back_log`, some of
+        # its files are already moved, and `recover` must continue with this log.
+        with suppress(StorageError, ConfigError), LogReader.open(old, backend) as log:
+            if not log.last_index:
+                continue
+        return old
+    return None
+
+
+def last_term_of(log: LogReader) -> int:
+    """Return the term of the last entry of a log that is not empty."""
+    # If compaction has deleted all entries, the snapshot has the last term.
+    return next(log.entries(max(log.last_index, log.first_index)), log.snapshot.metadata).term
+
+
 def terms_set_aside(path: Path, backend: Backend | None) -> list[int]:
     """Return the terms of the readable logs that `set-aside` has moved away from `path`."""
     path = path.absolute()
@@ -276,73 +266,11 @@ def _is_locked(path: Path) -> bool:
     return False
 
 
-def add_set_aside(commands: Commands) -> None:
-    command = add_command(
-        commands,
-        "set-aside",
-        "rename a stopped node's data directory, so that it starts empty",
-        _set_aside,
-        details="The new name is DATA_DIR.old-TIME. Do not move it back: the node could vote with "
-        "an old log. The command also accepts a corrupted log.",
-    )
-    command.add_argument("path", type=Path, metavar="DATA_DIR", help="log directory of the node")
-    command.add_argument("--force", action="store_true", help="also after CommittedLogConflict")
-    command.add_argument(
-        "--ignore-missing", action="store_true", help="accept that DATA_DIR does not exist"
-    )
-
-
-def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    path: Path = arguments.path.absolute()
-    # A wrong path or a disk that is not mounted would leave the real data in its place.
-    if not (path.exists() or arguments.ignore_missing):
-        raise Rejected(
-            f"{path} does not exist: check the path and the disk, or add --ignore-missing"
-        )
-    if _is_empty(path):
-        print_result({"path": None}, f"{path} has no data", raw=arguments.raw)
-        return
-    # A wrong path must not rename the directory of another program.
-    if not any(LOG_NAMES.fullmatch(child.name) for child in path.iterdir()):
-        raise NotALogDirectory(f"{path} is not the data directory of a node")
-    # A mount point cannot be renamed. For a link, only the link would get the new name, and the
-    # node would then create its new directory outside the target of the link.
-    if path.is_symlink() or os.path.ismount(path):  # on Windows, Path.is_mount needs 3.12
-        raise ConfigError(f"{path} is a link or a mount point: move its content yourself")
-    target = path.with_name(f"{path.name}.old-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
-    # The lock fails if the node runs, and keeps it from starting during the rename.
-    try:
-        lock = DirectoryLock(path / LOCK_FILE)
-    except StorageLocked as error:
-        # The usual cause is the wrong machine, and the stop of its node could end the majority.
-        raise StorageLocked(
-            f"{path} belongs to a running node. Check that this is the right machine. "
-            "Before you stop the node, ask `raftify-cli member can-stop`"
-        ) from error
-    try:
-        if (path / SNAPSHOT_DIRECTORY / CONFLICT_FILE).exists() and not arguments.force:
-            raise Rejected(
-                f"{path} can have the only copy of some writes: see 'Contradicting logs' in "
-                "docs/operations/recovery.md, and then add --force"
-            )
-        if sys.platform == "win32":  # Windows cannot rename a directory with an open file
-            lock.release()
-        with os_errors(path, "rename"):
-            path.rename(target)
-            sync_directory(path.parent)
-    finally:
-        lock.release()
-    print_result({"path": str(target)}, f"the data is now in {target}", raw=arguments.raw)
-
-
-# ==================================================================================================
-"""`survivor` and `check-restore`: the checks before `recover` and `restore` replace a cluster."""
+# -- the checks ------------------------------------------------------------------------------
 
 
 #: The summary of each machine's log, by the name of the machine.
 Logs = Mapping[str, LogSummary]
-#: Seconds by which the clock of `restore` may be behind that of the member that made the backup.
-_CLOCK_TOLERANCE: Final = 60
 
 
 def add_new_cluster_checks(commands: Commands) -> None:
@@ -763,3 +691,76 @@ def _check_majority_is_known(
                 "it is unknown whether the cluster has a leader: there is no LOG and no answer of "
                 f"{' '.join(sorted({voter.name for voter in unknown}))}"
             )
+
+
+# -- set-aside -------------------------------------------------------------------------------
+
+
+def add_set_aside(commands: Commands) -> None:
+    command = add_command(
+        commands,
+        "set-aside",
+        "rename a stopped node's data directory, so that it starts empty",
+        _set_aside,
+        details="The new name is DATA_DIR.old-TIME. Do not move it back: the node could vote with "
+        "an old log. The command also accepts a corrupted log.",
+    )
+    command.add_argument("path", type=Path, metavar="DATA_DIR", help="log directory of the node")
+    command.add_argument("--force", action="store_true", help="also after CommittedLogConflict")
+    command.add_argument(
+        "--ignore-missing", action="store_true", help="accept that DATA_DIR does not exist"
+    )
+
+
+def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Rename the data directory of a stopped node.
+
+    A node that must start without its data needs an empty directory, but the old data can be the
+    last copy of some writes. So `set-aside` renames `data` to `data.old-TIME` instead of deleting
+    it. This is not the `set_aside_log` of the storage, with which a node moves a copied log to the
+    subdirectory `old-1`.
+
+    The command deletes nothing, and does not open the log, so it also accepts a corrupted one. It
+    refuses the directory of a running node, and a directory without files of raftify. After a log
+    conflict, it needs `--force`.
+    """
+    path: Path = arguments.path.absolute()
+    # A wrong path or a disk that is not mounted would leave the real data in its place.
+    if not (path.exists() or arguments.ignore_missing):
+        raise Rejected(
+            f"{path} does not exist: check the path and the disk, or add --ignore-missing"
+        )
+    if _is_empty(path):
+        print_result({"path": None}, f"{path} has no data", raw=arguments.raw)
+        return
+    # A wrong path must not rename the directory of another program.
+    if not any(LOG_NAMES.fullmatch(child.name) for child in path.iterdir()):
+        raise NotALogDirectory(f"{path} is not the data directory of a node")
+    # A mount point cannot be renamed. For a link, only the link would get the new name, and the
+    # node would then create its new directory outside the target of the link.
+    if path.is_symlink() or os.path.ismount(path):  # on Windows, Path.is_mount needs 3.12
+        raise ConfigError(f"{path} is a link or a mount point: move its content yourself")
+    target = path.with_name(f"{path.name}.old-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
+    # The lock fails if the node runs, and keeps it from starting during the rename.
+    try:
+        lock = DirectoryLock(path / LOCK_FILE)
+    except StorageLocked as error:
+        # The usual cause is the wrong machine, and the stop of its node could end the majority.
+        raise StorageLocked(
+            f"{path} belongs to a running node. Check that this is the right machine. "
+            "Before you stop the node, ask `raftify-cli member can-stop`"
+        ) from error
+    try:
+        if (path / SNAPSHOT_DIRECTORY / CONFLICT_FILE).exists() and not arguments.force:
+            raise Rejected(
+                f"{path} can have the only copy of some writes: see 'Contradicting logs' in "
+                "docs/operations/recovery.md, and then add --force"
+            )
+        if sys.platform == "win32":  # Windows cannot rename a directory with an open file
+            lock.release()
+        with os_errors(path, "rename"):
+            path.rename(target)
+            sync_directory(path.parent)
+    finally:
+        lock.release()
+    print_result({"path": str(target)}, f"the data is now in {target}", raw=arguments.raw)

@@ -1,25 +1,15 @@
 """Status, health checks, Prometheus metrics and the web console.
 
-This code presents the reports of nodes. A node creates its report in `health/`. The exported names
-are the two functions that serve a report, and the types in a report.
+This code presents the reports of nodes. A node creates its report in `node/status/`. The exported
+names are the two functions that serve a report, and the types in a report.
 
-poller.py           asks all members for their reports
-observations.py     keeps the responses, and finds the leader and the members that run
-cluster_status.py   the types of the status
-diagnosis.py        derives the status from the responses
-symptoms.py         lists the problems
-absences.py         explains why a member or the leader sends no report
-joins.py            says how far each join is
-links.py            combines the views that both ends have of a link
-causes.py           reduces the problems to one for each fault
-console.py          the web console; its page is in `static/`
+poller.py         asks all members for their reports
+observations.py   keeps the responses, and finds the leader and the links; the types of the status
+diagnosis.py      derives the status from the responses: the rules for the problems of a cluster
 
-source.py           finds the monitor of a node
-http.py             `serve_http`
-routes.py           the routes of that port
-export.py           `export_metrics`
-prometheus.py       converts a report to metrics
-
+serve.py          `serve_http` and `export_metrics`
+console.py        the HTTP routes: health checks, metrics, and the web console in `static/`
+prometheus.py     converts a report to metrics
 """
 
 from typing import TYPE_CHECKING, Final

@@ -1,8 +1,10 @@
-"""The web console: one static page, and a WebSocket that sends the status of the cluster.
+"""The HTTP routes: the web console, the health checks and the metrics. They need the extra `http`.
 
-`add_console` adds these routes to an aiohttp application, and `serve_console` serves them alone. A
-message has the members, the problems, the recent events, and counters for the plots. A *page* below
-is one browser tab with its WebSocket.
+The console is one static page, and a WebSocket that sends the status of the cluster. `add_console`
+adds these routes to an aiohttp application, and `serve_console` serves them alone. `serve_port`
+serves the port of a node, on which the console is optional. A message has the members, the
+problems, the recent events, and counters for the plots. A *page* below is one browser tab with its
+WebSocket.
 
 The load on the cluster must not grow with the number of open pages. So one task runs one
 `ClusterPoller`, encodes the status ten times a second, and offers this message to all pages. A slow
@@ -253,30 +255,28 @@ def _host_of(address: str) -> str:
     return address[1:].partition("]")[0] if address.startswith("[") else address.partition(":")[0]
 
 
-# ==================================================================================================
-"""The routes of `serve_http`. It needs the extra `http`.
-
-The routes are:
-
-- /healthz fails if the node has stopped or has failed to start. It passes while the node starts,
-  and without a leader.
-- /readyz lists the checks `alive`, `leader` and `caught_up`. Its status is that of `caught_up`, or
-  of the check in `?check=`. `leader` means contact with a leader, so a follower passes it, too.
-- /metrics has the metrics of the node and its process (`prometheus.py`). Without the extra
-  `prometheus`, its status is 501.
-- With `console`, / has the web console (`console.py`).
-
-A failed check has status 503, and the body gives the reason. The node computes the checks; see
-`Health`. Only the console checks the header `Host`, because Prometheus and load balancers reach a
-node under names that it cannot know.
-"""
+# -- the port of a node ----------------------------------------------------------------------
 
 
 @asynccontextmanager
 async def serve_port(
     node: NodeMonitor, address: Address, allowed_hosts: Collection[str], *, console: bool
 ) -> AsyncIterator[None]:
-    """Serve the health checks, the metrics and optionally the console inside the block."""
+    """Serve the health checks, the metrics and optionally the console inside the block.
+
+    - /healthz fails if the node has stopped or has failed to start. It passes while the node
+      starts, and without a leader.
+    - /readyz lists the checks `alive`, `leader` and `caught_up`. Its status is that of `caught_up`,
+      or of the check in `?check=`. `leader` means contact with a leader, so a follower passes it,
+      too.
+    - /metrics has the metrics of the node and its process (`prometheus.py`). Without the extra
+      `prometheus`, its status is 501.
+    - With `console`, / has the web console.
+
+    A failed check has status 503, and the body gives the reason. The node computes the checks; see
+    `Health`. Only the console checks the header `Host`, because Prometheus and load balancers reach
+    a node under names that it cannot know.
+    """
     async with AsyncExitStack() as stack:
         app = web.Application()
         app.router.add_get("/healthz", partial(_healthz, node))

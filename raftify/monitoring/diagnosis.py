@@ -1,13 +1,22 @@
 """Derives the `ClusterStatus` from the `Observations`. It does no I/O.
 
-`derive_status` builds a row for each member, lists the symptoms (`symptoms.py`), reduces them to
-one problem for each fault (`causes.py`), and gives each problem its age.
+`derive_status` has four steps:
+
+- `_member` builds a row for each member.
+- `find_symptoms` is the list of the rules for problems, in their order. It adds the problems that
+  each node reports about itself to those that only a comparison of the reports shows. For example,
+  a member has no contact with the leader, is behind, or has another version of a library.
+- `with_causes` reduces the symptoms to one problem for each fault. One fault has many symptoms, and
+  an operator who reads all of them looks in the wrong place.
+- `ProblemStarts` gives each problem its age.
+
+The metrics of a single node use two of the same rules: `own_problems` and `unfinished_change`.
 
 Invariants:
 
 - The cluster is healthy if all problems are warnings.
-- A problem keeps its start time from one status to the next, so its age grows. But the warning of
-  a past fault, such as a failed entry, gets the time of each new occurrence.
+- A problem keeps its start time from one status to the next, so its age grows. But the warning of a
+  past fault, such as a failed entry, gets the time of each new occurrence.
 - Texts from nodes are not trusted. The status has them only as printable lines of a limited length.
 """
 
@@ -34,7 +43,6 @@ from raftify.monitoring.observations import (
     Links,
     MemberStatus,
     Observations,
-    find_joins,
     find_links,
     is_past_fault,
 )
@@ -46,40 +54,31 @@ _ELECTION_SECONDS: Final = 10.0
 #: A reported time that has moved by more than these seconds is that of a new occurrence. A smaller
 #: change comes from the age of the report.
 _NEW_OCCURRENCE_SECONDS: Final = 1.0
+#: A join without progress for this many seconds is a problem.
+_STALLED_JOIN_SECONDS: Final = 10.0
 
-
-class ProblemStarts:
-    """Remembers when each problem began, from one status to the next."""
-
-    def __init__(self) -> None:
-        #: The start of each problem of the previous status, or None for an unknown start. The
-        #: attribute is None before the first status.
-        self._starts: dict[tuple[str, str, int | None], float | None] | None = None
-
-    def with_ages(self, problems: list[Problem], now: float) -> list[Problem]:
-        """Return the problems with the time since their start, and with printable texts and names.
-
-        A problem without a known age began now, if the previous status did not have it.
-        """
-        earlier = self._starts
-        self._starts = {}
-        aged = []
-        for problem in problems:
-            key = problem.kind, problem.name, problem.node_id
-            start = None if earlier is None else earlier.get(key)
-            is_new = earlier is not None and key not in earlier
-            if problem.seconds is not None:
-                reported = now - problem.seconds
-                is_later = start is not None and reported > start + _NEW_OCCURRENCE_SECONDS
-                if start is None or (is_later and is_past_fault(problem)):
-                    start = reported
-            elif is_new and problem.kind is not ProblemKind.INSECURE:
-                start = now
-            self._starts[key] = start
-            seconds = None if start is None else now - start
-            text, name = short_line(problem.text), short_line(problem.name)
-            aged.append(replace(problem, seconds=seconds, text=text, name=name))
-        return aged
+#: The smallest number of voters that keeps a majority if one of them fails.
+_REDUNDANT_VOTERS: Final = 3
+_JUST_STARTED: Final = "it has just started or resumed, so check again in a few seconds"
+#: The degradations of a member. Each can cause the following ones.
+_KINDS: Final = (
+    ProblemKind.EVENT_LOOP,
+    ProblemKind.DISK,
+    ProblemKind.STATE_MACHINE,
+    ProblemKind.NETWORK,
+)
+#: These degradations also delay the member's messages: its responses to the caller of the status
+#: and, if it leads, its messages to the followers.
+_DELAYS_MESSAGES: Final = (ProblemKind.EVENT_LOOP, ProblemKind.NETWORK)
+#: The symptoms of a member that does not keep up with the leader.
+_LAGGING: Final = (ProblemKind.BEHIND, ProblemKind.NO_CONTACT)
+#: The problems of a member that may be down. Its links then need no further line.
+_ABSENT: Final = (ProblemKind.NO_ANSWER, ProblemKind.NO_LEADER, ProblemKind.NOT_RUNNING)
+#: The whole cluster is slow if its best event loop, disk or link needs more than these seconds.
+_SLOW: Final = 0.25
+_CERTIFICATE_WARNING_DAYS: Final = 14
+#: Degradations of single members, by member and kind.
+_Views = Mapping[tuple[int | None, str], Problem]
 
 
 def derive_status(
@@ -179,21 +178,41 @@ def _max_regular_contact(observed: Observations, now: float) -> float:
     return min(ages, default=0) + _ELECTION_SECONDS
 
 
-# ==================================================================================================
-"""Lists all problems that the responses of a cluster show. It does no I/O.
+class ProblemStarts:
+    """Remembers when each problem began, from one status to the next."""
 
-`find_symptoms` has the order of the checks. It adds the problems that each node reports about
-itself to those that only a comparison of the reports shows. For example, a member has no contact
-with the leader, is behind, or has another version of a library. `absences.py` describes the members
-without a report, and `joins.py` the new nodes.
+    def __init__(self) -> None:
+        #: The start of each problem of the previous status, or None for an unknown start. The
+        #: attribute is None before the first status.
+        self._starts: dict[tuple[str, str, int | None], float | None] | None = None
 
-One fault can have several symptoms. `causes.py` reduces them afterwards.
-"""
+    def with_ages(self, problems: list[Problem], now: float) -> list[Problem]:
+        """Return the problems with the time since their start, and with printable texts and names.
+
+        A problem without a known age began now, if the previous status did not have it.
+        """
+        earlier = self._starts
+        self._starts = {}
+        aged = []
+        for problem in problems:
+            key = problem.kind, problem.name, problem.node_id
+            start = None if earlier is None else earlier.get(key)
+            is_new = earlier is not None and key not in earlier
+            if problem.seconds is not None:
+                reported = now - problem.seconds
+                is_later = start is not None and reported > start + _NEW_OCCURRENCE_SECONDS
+                if start is None or (is_later and is_past_fault(problem)):
+                    start = reported
+            elif is_new and problem.kind is not ProblemKind.INSECURE:
+                start = now
+            self._starts[key] = start
+            seconds = None if start is None else now - start
+            text, name = short_line(problem.text), short_line(problem.name)
+            aged.append(replace(problem, seconds=seconds, text=text, name=name))
+        return aged
 
 
-#: The smallest number of voters that keeps a majority if one of them fails.
-_REDUNDANT_VOTERS: Final = 3
-_JUST_STARTED: Final = "it has just started or resumed, so check again in a few seconds"
+# -- symptoms --------------------------------------------------------------------------------
 
 
 def find_symptoms(
@@ -236,6 +255,40 @@ def find_symptoms(
         yield from _voter_problems(observed, expected_voters)
         yield from _lag_problems(observed, leader)
     yield from seed_problems(observed, members)
+
+
+def own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
+    """Yield the problems that a node knows itself. `with_causes` adds its degradations."""
+    i = report.node_id
+    if report.running_state is not RunningState.RUNNING:
+        text = f"{node} is {report.running_state}: see its log"
+        yield Problem(ProblemKind.NOT_RUNNING, text, node_id=i)
+    for own in report.problems:
+        if not own.is_degradation:
+            # A node that answers has no blocked event loop anymore, so that is only a warning.
+            has_ended = own.kind is ProblemKind.EVENT_LOOP
+            is_warning = has_ended or own.is_warning
+            yield replace(own, text=f"{node}: {own.text}", is_warning=is_warning, node_id=i)
+    if report.has_last_snapshot_failed:
+        text = f"the last snapshot of {node} failed, so its log grows: see its log messages"
+        yield Problem(ProblemKind.SNAPSHOT, text, is_warning=True, node_id=i)
+    days = report.certificate_days_left
+    if days is not None and days < 0:
+        text = f"the certificate of {node} has expired: renew it, and do not restart the node"
+        yield Problem(ProblemKind.CERTIFICATE_EXPIRED, text, node_id=i, seconds=-days * 86400)
+    elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
+        text = f"the certificate of {node} expires in {format_days(days)}: renew it"
+        yield Problem(ProblemKind.CERTIFICATE, text, is_warning=True, node_id=i)
+
+
+def unfinished_change(membership: Membership, seconds: float | None = None) -> Iterator[Problem]:
+    """Yield a problem if the configuration is joint. `seconds` is its age."""
+    if membership.conf_state.voters_outgoing:
+        text = (
+            "a membership change is not finished: the configuration is joint. If this lasts, "
+            "run `raftify-cli member leave-joint`"
+        )
+        yield Problem(ProblemKind.JOINT, text, seconds=seconds)
 
 
 def _agreement(observed: Observations, reports: dict[int, NodeReport]) -> Iterator[Problem]:
@@ -364,88 +417,216 @@ def _lag_problems(observed: Observations, leader: NodeReport) -> Iterator[Proble
             yield Problem(ProblemKind.BEHIND, text, node_id=i)
 
 
-# ==================================================================================================
-"""Reduces the problems of a cluster to one for each fault. It does no I/O.
+def find_joins(observed: Observations, now: float) -> Iterator[Problem]:
+    """Yield the state of each join. `is_warning` is True if the join makes progress.
 
-One fault has many symptoms, and an operator who reads all of them looks in the wrong place.
-`symptoms.py` finds the symptoms. The members know the causes, because they compare their
-disks, event loops, state machines and networks. A *degradation* says that one of these is much
-slower than on another member (`NodeReport.degraded`). `with_causes` adds the degradations to the
-problems, and removes the symptoms that they explain. The other problems remain.
-
-Example: node 3 has a slow disk. So it is behind the leader, and its state machine waits. The result
-has only the problem "node 3 has a slow disk". If the slow disk is that of leader 1 instead, "node 3
-is behind" remains, because the disk of the leader does not delay its messages.
-
-`with_causes` also adds the links that are degraded or cut, unless another problem explains them,
-and the wrong clocks. If all members are slow, no member is degraded, so it adds a warning for that.
-If entries have failed on several members, only the warning of the last failure remains.
-`own_problems` lists the problems in one report, for the status and for the metrics.
-
-Invariants:
-
-- The result has at most one of these degradations for each member: the first in the order event
-  loop, disk, state machine, network. A wrong clock is shown in addition.
-- A degradation that is only a warning, such as the slow network of a distant member, does not
-  explain why a member lags or does not answer. So these problems remain.
-- A missing leader is the first problem of the result, and the warnings are the last ones.
-"""
-
-
-#: The degradations of a member. Each can cause the following ones.
-_KINDS: Final = (
-    ProblemKind.EVENT_LOOP,
-    ProblemKind.DISK,
-    ProblemKind.STATE_MACHINE,
-    ProblemKind.NETWORK,
-)
-#: These degradations also delay the member's messages: its responses to the caller of the status
-#: and, if it leads, its messages to the followers.
-_DELAYS_MESSAGES: Final = (ProblemKind.EVENT_LOOP, ProblemKind.NETWORK)
-#: The symptoms of a member that does not keep up with the leader.
-_LAGGING: Final = (ProblemKind.BEHIND, ProblemKind.NO_CONTACT)
-#: The problems of a member that may be down. Its links then need no further line.
-_ABSENT: Final = (ProblemKind.NO_ANSWER, ProblemKind.NO_LEADER, ProblemKind.NOT_RUNNING)
-#: The whole cluster is slow if its best event loop, disk or link needs more than these seconds.
-_SLOW: Final = 0.25
-_CERTIFICATE_WARNING_DAYS: Final = 14
-
-#: Degradations of single members, by member and kind.
-_Views = Mapping[tuple[int | None, str], Problem]
+    A node that joins is behind the leader, and a large snapshot can take many minutes. That is
+    normal. So a join is a problem only while it makes no progress, or while its node does not
+    answer.
+    """
+    leader = observed.leader()
+    changed = observed.seconds_since_change(now)
+    for i in observed.joining_ids():
+        text = f"{observed.label(i)} is joining"
+        report = observed.reports().get(i)
+        if leader is None or report is None:
+            text += f": read its log, or run `raftify-cli member remove ADDR -- {i}`"
+            yield Problem(ProblemKind.JOINING, text, node_id=i, seconds=changed)
+            continue
+        ages = [changed, report.progress_seconds]
+        if not leader.has_last_snapshot_failed:
+            ages.append(leader.follower_snapshot_seconds)
+        idle = min((age for age in ages if age is not None), default=0.0)
+        text += f": {_describe_join(report, leader)}"
+        if idle < _STALLED_JOIN_SECONDS:
+            yield Problem(ProblemKind.JOINING, text, is_warning=True)
+        else:
+            text += ". It makes no progress: read its log and that of the leader"
+            yield Problem(ProblemKind.JOINING, text, node_id=i, seconds=idle)
 
 
-def own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
-    """Yield the problems that a node knows itself. `with_causes` adds its degradations."""
-    i = report.node_id
-    if report.running_state is not RunningState.RUNNING:
-        text = f"{node} is {report.running_state}: see its log"
-        yield Problem(ProblemKind.NOT_RUNNING, text, node_id=i)
-    for own in report.problems:
-        if not own.is_degradation:
-            # A node that answers has no blocked event loop anymore, so that is only a warning.
-            has_ended = own.kind is ProblemKind.EVENT_LOOP
-            is_warning = has_ended or own.is_warning
-            yield replace(own, text=f"{node}: {own.text}", is_warning=is_warning, node_id=i)
-    if report.has_last_snapshot_failed:
-        text = f"the last snapshot of {node} failed, so its log grows: see its log messages"
-        yield Problem(ProblemKind.SNAPSHOT, text, is_warning=True, node_id=i)
-    days = report.certificate_days_left
-    if days is not None and days < 0:
-        text = f"the certificate of {node} has expired: renew it, and do not restart the node"
-        yield Problem(ProblemKind.CERTIFICATE_EXPIRED, text, node_id=i, seconds=-days * 86400)
-    elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
-        text = f"the certificate of {node} expires in {format_days(days)}: renew it"
-        yield Problem(ProblemKind.CERTIFICATE, text, is_warning=True, node_id=i)
+def _describe_join(report: NodeReport, leader: NodeReport) -> str:
+    """Say how far the join of the node with `report` is."""
+    if report.applied:
+        return f"it has applied {report.applied:,} of {leader.committed:,} entries"
+    if received := report.snapshot_file_bytes:
+        return f"it has received {received:,} of about {leader.snapshot_bytes:,} snapshot bytes"
+    written = leader.follower_snapshot_seconds
+    if written is not None and written < _STALLED_JOIN_SECONDS:
+        return f"the leader has written {leader.snapshot_file_bytes:,} bytes of a snapshot for it"
+    return "it has received no data yet"
 
 
-def unfinished_change(membership: Membership, seconds: float | None = None) -> Iterator[Problem]:
-    """Yield a problem if the configuration is joint. `seconds` is its age."""
-    if membership.conf_state.voters_outgoing:
+# -- members without a report ----------------------------------------------------------------
+
+
+def absence(observed: Observations, node_id: int, seconds: float | None) -> Problem:
+    """Return the problem of a member that has sent no report.
+
+    A call can fail because the node is down, because it refuses the caller, or because the caller's
+    own network is broken. Each cause needs another next step. Example: the calls to node 3 fail. If
+    the leader still receives its messages, the problem is "this machine cannot reach node 3".
+    Otherwise it is "node 3 does not answer".
+
+    A node can also answer without being the expected member: it has an empty data directory, or it
+    belongs to another cluster.
+    """
+    node = observed.label(node_id)
+    result = observed.result_at(observed.membership.address_of(node_id))
+    if observed.is_emptied(node_id):
+        text = "has started with an empty data directory: check that its disk is mounted"
+    elif isinstance(result, NodeReport):
         text = (
-            "a membership change is not finished: the configuration is joint. If this lasts, "
-            "run `raftify-cli member leave-joint`"
+            "has a node of another cluster at its address: stop that node, run `raftify-cli "
+            "set-aside DATA_DIR` there, and start it. Only if it was recovered or restored on "
+            "purpose, do that with the old members instead"
         )
-        yield Problem(ProblemKind.JOINT, text, seconds=seconds)
+    elif isinstance(result, CertificateRejected) and result.has_expired:
+        text = "has an expired certificate: renew it, and do not restart the node"
+    elif type(result) is PeerRejected:
+        text = f"runs, but refuses this caller: {result}"
+    elif observed.is_heard(node_id) and _only_sends(observed, node_id):
+        text = (
+            f"{node} sends messages, but answers neither the leader nor this machine: read "
+            "its log and that of the leader"
+        )
+        return Problem(ProblemKind.NO_CONTACT, text, node_id=node_id)
+    elif observed.leader_id() and observed.is_heard(node_id):
+        text = f"the cluster works; this machine cannot reach {node}"
+        if isinstance(result, CertificateRejected):
+            text += ": check the secret or certificate here"
+        return Problem(ProblemKind.UNREACHABLE, text, node_id=node_id)
+    elif isinstance(result, CertificateRejected):
+        text = "and this machine have different secrets or certificates: compare them"
+    elif observed.leader_id() and not observed.leader():
+        # The leader does not answer either. The member may follow it, and only have no link to
+        # the members that answer.
+        text = "does not answer, and can still run: ask from a machine that reaches the leader"
+        seconds = None
+    else:
+        text = "does not answer: start it, or read its log if it runs"
+    return Problem(ProblemKind.NO_ANSWER, f"{node} {text}", node_id=node_id, seconds=seconds)
+
+
+def _only_sends(observed: Observations, node_id: int) -> bool:
+    """For a member whose messages arrive: return True if it answers no probe of the leader."""
+    leader = observed.leader()
+    if leader is None or node_id in leader.health.links:
+        return False
+    if node_id in leader.peers and leader.peers[node_id].recent_active:
+        return False  # it has restarted, and answers heartbeats before probes
+    is_probed = leader.probing_seconds > CUT_TIMEOUTS * leader.election_timeout
+    return is_probed and node_id in leader.last_probe_seconds
+
+
+def missing_leader(observed: Observations, reports: dict[int, NodeReport]) -> Problem:
+    """Return why no leader is known: too few voters, an absent leader, or no election.
+
+    Without a leader, the first question is whether a majority of the voters runs. A voter is *in
+    reach* if it answers the caller, or if another member receives its messages. Example: of three
+    voters, only node 3 is in reach. The problem is then "no majority". The other two can still run
+    behind a broken link, and have a leader. So the text names both cases, and `has_leader` stays
+    unknown.
+    """
+    if text := _describe_minority(observed, reports):
+        return replace(_without_leader(observed, reports, text), name="majority")
+    latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
+    i = latest.leader_id
+    if i in observed.membership.peers and i not in reports:
+        absent = absence(observed, i, latest.last_contact_seconds.get(i))
+        return replace(absent, kind=ProblemKind.NO_LEADER, text=f"the leader {absent.text}")
+    text = "there is no leader, so no write is possible"
+    if observed.has_leader() is None:
+        text = (
+            "the members that answer have no leader. If the others are down, no write is "
+            "possible; if they run, ask from one of their machines"
+        )
+    return _without_leader(observed, reports, text)
+
+
+def _describe_minority(observed: Observations, reports: dict[int, NodeReport]) -> str:
+    """Return the count and the next step if no majority of the voters is in reach, or else ""."""
+    conf = observed.membership.conf_state
+    # A joint configuration needs a majority of each set.
+    for voters in (conf.voters, conf.voters_outgoing):
+        absent = [i for i in sorted(voters) if i not in reports and not observed.is_heard(i)]
+        present = len(voters) - len(absent)
+        needed = len(voters) // 2 + 1
+        if not voters or present >= needed:
+            continue
+        text = (
+            f"no majority: {present} of {len(voters)} voters in reach, {needed} needed. The "
+            "members that answer have no leader, and accept no write. "
+        )
+        if stopped := [observed.label(i) for i in absent if not observed.is_emptied(i)]:
+            text += (
+                f"Start {' and '.join(stopped)}. If a node runs already, check the network, and "
+                "ask from its machine. "
+            )
+        return f"{text}If the data is lost, follow docs/runbooks/lost-majority.md"
+    return ""
+
+
+def _without_leader(observed: Observations, reports: dict[int, NodeReport], text: str) -> Problem:
+    """Return the problem with `text`, and add the first obstacle that a member reports."""
+    ages = (report.without_leader_seconds for report in reports.values())
+    seconds = min((age for age in ages if age is not None), default=None)
+    for i, report in sorted(reports.items()):
+        if report.waiting_for and not report.is_waiting_for_leader:
+            text += f". {observed.label(i)} waits for {report.waiting_for}"
+            break
+    return Problem(ProblemKind.NO_LEADER, text, seconds=seconds)
+
+
+def no_member(observed: Observations) -> Problem:
+    """Return the problem for a status without the report of any member."""
+    results = [*map(observed.result_at, observed.seeds)]
+    rejected = [result for result in results if isinstance(result, CertificateRejected)]
+    if rejected and not any(isinstance(result, NodeReport) for result in results):
+        text = f"the secret or the certificates do not match: {rejected[0]}"
+        return Problem(ProblemKind.REJECTED, text)
+    reasons = "; ".join(_why_no_member(observed, address) for address in observed.seeds)
+    text = f"no member answers this machine: {reasons}"
+    if all(isinstance(result, PeerUnreachable | DeadlineExceeded) for result in results):
+        text += ". Start the nodes. If they run, check the addresses and the network"
+    return Problem(ProblemKind.NO_ANSWER, text)
+
+
+def _why_no_member(observed: Observations, address: str) -> str:
+    result = observed.result_at(address)
+    if isinstance(result, RaftifyError):
+        return str(result) if address in str(result) else f"{address}: {result}"
+    if not observed.has_wanted_id(result):
+        return f"{address}: belongs to cluster {result.cluster_id!r}"
+    return f"{address}: not a member{_waiting(result)}"
+
+
+def seed_problems(observed: Observations, members: Sequence[MemberStatus]) -> Iterator[Problem]:
+    """Yield the seeds that are not members, unless `absence` reports the same node."""
+    emptied = {row.address for row in members if row.error and observed.is_emptied(row.node_id)}
+    # A seed can be another name for the address of a member, so compare the nodes.
+    results = (observed.result_at(row.address) for row in members if row.error)
+    reported = {(r.cluster_fingerprint, r.node_id) for r in results if isinstance(r, NodeReport)}
+    for address in dict.fromkeys(observed.seeds):
+        result = observed.result_at(address)
+        if isinstance(result, RaftifyError):
+            continue
+        if observed.report_at(address) is None:
+            if (result.cluster_fingerprint, result.node_id) not in reported:
+                text = f"{address} belongs to another cluster: correct the address"
+                yield Problem(ProblemKind.OTHER_CLUSTER, text, name=address)
+        elif result.node_id in observed.joining_ids():
+            continue  # `find_joins` describes it
+        elif not result.membership.peers and address not in emptied:
+            text = f"the node at {address} has not joined yet{_waiting(result)}"
+            yield Problem(ProblemKind.JOINING, text, name=address)
+
+
+def _waiting(report: NodeReport) -> str:
+    return f", waits for {report.waiting_for}" if report.waiting_for else ""
+
+
+# -- causes ----------------------------------------------------------------------------------
 
 
 def with_causes(
@@ -455,7 +636,28 @@ def with_causes(
     known: Membership,
     leader_id: int,
 ) -> list[Problem]:
-    """Add the degradations that `reports` name, and remove the problems that these explain."""
+    """Add the degradations that `reports` name, and remove the problems that these explain.
+
+    The members know the causes, because they compare their disks, event loops, state machines and
+    networks. A *degradation* says that one of these is much slower than on another member
+    (`NodeReport.degraded`).
+
+    Example: node 3 has a slow disk. So it is behind the leader, and its state machine waits. The
+    result has only the problem "node 3 has a slow disk". If the slow disk is that of leader 1
+    instead, "node 3 is behind" remains, because the disk of the leader does not delay its messages.
+
+    The function also adds the links that are degraded or cut, unless another problem explains them,
+    and the wrong clocks. If all members are slow, no member is degraded, so it adds a warning for
+    that. If entries have failed on several members, only the warning of the last failure remains.
+
+    Invariants:
+
+    - The result has at most one of these degradations for each member: the first in the order event
+      loop, disk, state machine, network. A wrong clock is shown in addition.
+    - A degradation that is only a warning, such as the slow network of a distant member, does not
+      explain why a member lags or does not answer. So these problems remain.
+    - A missing leader is the first problem of the result, and the warnings are the last ones.
+    """
     problems = _with_last_failure(list(problems), known)
     views = _merged_views(reports, known)
     causes = _causes_of_members(views, problems)
@@ -580,171 +782,3 @@ def _slow_cluster(reports: Mapping[int, NodeReport]) -> Iterator[Problem]:
             text = f"all members that answer are slow: {what} {span}. Check {step}"
             yield Problem(ProblemKind.SLOW_CLUSTER, text, is_warning=True)
             return
-
-
-# ==================================================================================================
-"""Explains why a member, the leader or the whole cluster sends no report. It does no I/O.
-
-A call can fail because the node is down, because it refuses the caller, or because the caller's own
-network is broken. Each cause needs another next step. Example: the calls to node 3 fail. If the
-leader still receives its messages, the problem is "this machine cannot reach node 3". Otherwise it
-is "node 3 does not answer".
-
-Without a leader, the first question is whether a majority of the voters runs. A voter is *in reach*
-if it answers the caller, or if another member receives its messages. Example: of three voters, only
-node 3 is in reach. The problem is then "no majority". The other two can still run behind a broken
-link, and have a leader. So the text names both cases, and `has_leader` stays unknown.
-
-A node can also answer without being the expected member: it has an empty data directory, or it
-belongs to another cluster.
-"""
-
-
-def absence(observed: Observations, node_id: int, seconds: float | None) -> Problem:
-    """Return the problem of a member that has sent no report."""
-    node = observed.label(node_id)
-    result = observed.result_at(observed.membership.address_of(node_id))
-    if observed.is_emptied(node_id):
-        text = "has started with an empty data directory: check that its disk is mounted"
-    elif isinstance(result, NodeReport):
-        text = (
-            "has a node of another cluster at its address: stop that node, run `raftify-cli "
-            "set-aside DATA_DIR` there, and start it. Only if it was recovered or restored on "
-            "purpose, do that with the old members instead"
-        )
-    elif isinstance(result, CertificateRejected) and result.has_expired:
-        text = "has an expired certificate: renew it, and do not restart the node"
-    elif type(result) is PeerRejected:
-        text = f"runs, but refuses this caller: {result}"
-    elif observed.is_heard(node_id) and _only_sends(observed, node_id):
-        text = (
-            f"{node} sends messages, but answers neither the leader nor this machine: read "
-            "its log and that of the leader"
-        )
-        return Problem(ProblemKind.NO_CONTACT, text, node_id=node_id)
-    elif observed.leader_id() and observed.is_heard(node_id):
-        text = f"the cluster works; this machine cannot reach {node}"
-        if isinstance(result, CertificateRejected):
-            text += ": check the secret or certificate here"
-        return Problem(ProblemKind.UNREACHABLE, text, node_id=node_id)
-    elif isinstance(result, CertificateRejected):
-        text = "and this machine have different secrets or certificates: compare them"
-    elif observed.leader_id() and not observed.leader():
-        # The leader does not answer either. The member may follow it, and only have no link to
-        # the members that answer.
-        text = "does not answer, and can still run: ask from a machine that reaches the leader"
-        seconds = None
-    else:
-        text = "does not answer: start it, or read its log if it runs"
-    return Problem(ProblemKind.NO_ANSWER, f"{node} {text}", node_id=node_id, seconds=seconds)
-
-
-def _only_sends(observed: Observations, node_id: int) -> bool:
-    """For a member whose messages arrive: return True if it answers no probe of the leader."""
-    leader = observed.leader()
-    if leader is None or node_id in leader.health.links:
-        return False
-    if node_id in leader.peers and leader.peers[node_id].recent_active:
-        return False  # it has restarted, and answers heartbeats before probes
-    is_probed = leader.probing_seconds > CUT_TIMEOUTS * leader.election_timeout
-    return is_probed and node_id in leader.last_probe_seconds
-
-
-def missing_leader(observed: Observations, reports: dict[int, NodeReport]) -> Problem:
-    """Return why no leader is known: too few voters, an absent leader, or no election."""
-    if text := _describe_minority(observed, reports):
-        return replace(_without_leader(observed, reports, text), name="majority")
-    latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
-    i = latest.leader_id
-    if i in observed.membership.peers and i not in reports:
-        absent = absence(observed, i, latest.last_contact_seconds.get(i))
-        return replace(absent, kind=ProblemKind.NO_LEADER, text=f"the leader {absent.text}")
-    text = "there is no leader, so no write is possible"
-    if observed.has_leader() is None:
-        text = (
-            "the members that answer have no leader. If the others are down, no write is "
-            "possible; if they run, ask from one of their machines"
-        )
-    return _without_leader(observed, reports, text)
-
-
-def _describe_minority(observed: Observations, reports: dict[int, NodeReport]) -> str:
-    """Return the count and the next step if no majority of the voters is in reach, or else ""."""
-    conf = observed.membership.conf_state
-    # A joint configuration needs a majority of each set.
-    for voters in (conf.voters, conf.voters_outgoing):
-        absent = [i for i in sorted(voters) if i not in reports and not observed.is_heard(i)]
-        present = len(voters) - len(absent)
-        needed = len(voters) // 2 + 1
-        if not voters or present >= needed:
-            continue
-        text = (
-            f"no majority: {present} of {len(voters)} voters in reach, {needed} needed. The "
-            "members that answer have no leader, and accept no write. "
-        )
-        if stopped := [observed.label(i) for i in absent if not observed.is_emptied(i)]:
-            text += (
-                f"Start {' and '.join(stopped)}. If a node runs already, check the network, and "
-                "ask from its machine. "
-            )
-        return f"{text}If the data is lost, follow docs/runbooks/lost-majority.md"
-    return ""
-
-
-def _without_leader(observed: Observations, reports: dict[int, NodeReport], text: str) -> Problem:
-    """Return the problem with `text`, and add the first obstacle that a member reports."""
-    ages = (report.without_leader_seconds for report in reports.values())
-    seconds = min((age for age in ages if age is not None), default=None)
-    for i, report in sorted(reports.items()):
-        if report.waiting_for and not report.is_waiting_for_leader:
-            text += f". {observed.label(i)} waits for {report.waiting_for}"
-            break
-    return Problem(ProblemKind.NO_LEADER, text, seconds=seconds)
-
-
-def no_member(observed: Observations) -> Problem:
-    """Return the problem for a status without the report of any member."""
-    results = [*map(observed.result_at, observed.seeds)]
-    rejected = [result for result in results if isinstance(result, CertificateRejected)]
-    if rejected and not any(isinstance(result, NodeReport) for result in results):
-        text = f"the secret or the certificates do not match: {rejected[0]}"
-        return Problem(ProblemKind.REJECTED, text)
-    reasons = "; ".join(_why_no_member(observed, address) for address in observed.seeds)
-    text = f"no member answers this machine: {reasons}"
-    if all(isinstance(result, PeerUnreachable | DeadlineExceeded) for result in results):
-        text += ". Start the nodes. If they run, check the addresses and the network"
-    return Problem(ProblemKind.NO_ANSWER, text)
-
-
-def _why_no_member(observed: Observations, address: str) -> str:
-    result = observed.result_at(address)
-    if isinstance(result, RaftifyError):
-        return str(result) if address in str(result) else f"{address}: {result}"
-    if not observed.has_wanted_id(result):
-        return f"{address}: belongs to cluster {result.cluster_id!r}"
-    return f"{address}: not a member{_waiting(result)}"
-
-
-def seed_problems(observed: Observations, members: Sequence[MemberStatus]) -> Iterator[Problem]:
-    """Yield the seeds that are not members, unless `absence` reports the same node."""
-    emptied = {row.address for row in members if row.error and observed.is_emptied(row.node_id)}
-    # A seed can be another name for the address of a member, so compare the nodes.
-    results = (observed.result_at(row.address) for row in members if row.error)
-    reported = {(r.cluster_fingerprint, r.node_id) for r in results if isinstance(r, NodeReport)}
-    for address in dict.fromkeys(observed.seeds):
-        result = observed.result_at(address)
-        if isinstance(result, RaftifyError):
-            continue
-        if observed.report_at(address) is None:
-            if (result.cluster_fingerprint, result.node_id) not in reported:
-                text = f"{address} belongs to another cluster: correct the address"
-                yield Problem(ProblemKind.OTHER_CLUSTER, text, name=address)
-        elif result.node_id in observed.joining_ids():
-            continue  # `find_joins` describes it
-        elif not result.membership.peers and address not in emptied:
-            text = f"the node at {address} has not joined yet{_waiting(result)}"
-            yield Problem(ProblemKind.JOINING, text, name=address)
-
-
-def _waiting(report: NodeReport) -> str:
-    return f", waits for {report.waiting_for}" if report.waiting_for else ""

@@ -16,6 +16,9 @@ second poll, so `is_complete` tells the poller when the first status is reliable
 A member *is behind* if it has not applied an entry that the leader had committed about a second
 ago.
 
+`find_links` compares the reports of both ends of each link. `ClusterStatus` is the result that
+`diagnosis.py` derives from all these facts.
+
 Invariants:
 
 - A node of another cluster never counts as a member, even at the address of one.
@@ -45,6 +48,16 @@ _MAX_EVENTS: Final = 50
 #: The values of `NodeReport.security`, the weakest first.
 _SECURITY: Final = ("insecure", "loopback", "signed", "secret", "tls")
 _NO_RESPONSE: Final = PeerUnreachable("no response yet")
+
+#: The reports do not show why a link fails. The log of a member has the error of its connection.
+CHECK_LINK: Final = "read the logs of these members"
+#: A message that is younger than this many election timeouts shows that its sender runs. A node
+#: sends one probe in each election timeout.
+RECENT_TIMEOUTS: Final = 2.5
+#: Election timeouts without a probe after which a link counts as cut.
+CUT_TIMEOUTS: Final = 5
+#: A warning of these kinds describes a fault that has ended, and that can happen again.
+_PAST_FAULTS: Final = (ProblemKind.FAILED_ENTRY, ProblemKind.METHOD, ProblemKind.EVENT_LOOP)
 
 
 @dataclass(slots=True)
@@ -308,42 +321,28 @@ def _same_cluster(one: NodeReport, other: NodeReport) -> bool:
     return one.cluster_id == other.cluster_id and len(fingerprints) < 2
 
 
-# ==================================================================================================
-"""The state of each link between two members, as their reports show it. It does no I/O.
-
-Each member sends a *health probe* to each other member once in each election timeout. A link is
-*cut* if no probe has arrived in at least one direction for more than five election timeouts.
-
-A single report cannot show that a link is cut. If node 2 gets no probes from node 3, node 3 may be
-down. But if node 3 reports that it has been sending probes, the network has lost them. So
-`find_links` compares the reports of both ends. It does this once for each status, and
-`symptoms.py` and `causes.py` derive the problems from the result. A link to a member without
-a report never counts as cut.
-
-Example: node 2 has had no probe from node 3 for eight election timeouts, and node 3 had one from
-node 2 a moment ago. Both nodes have run for longer. The link is cut in the direction from 3 to 2.
-
-A link that works, but is slow or loses messages, is found by the members themselves
-(`node/shared/degradation.py`). Its `LinkState` has the `Problem`. These problems come from
-only one report, which names the most links, so that one fault is not shown twice.
-
-A `LinkState` also says whether one end has lost its leader, and has had no Raft message from the
-other end since. Two such voters cannot vote for each other.
-"""
-
-
-#: The reports do not show why a link fails. The log of a member has the error of its connection.
-CHECK_LINK: Final = "read the logs of these members"
-#: A message that is younger than this many election timeouts shows that its sender runs. A node
-#: sends one probe in each election timeout.
-RECENT_TIMEOUTS: Final = 2.5
-#: Election timeouts without a probe after which a link counts as cut.
-CUT_TIMEOUTS: Final = 5
+# -- links -----------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class LinkState:
-    """The state of the link between two members. The defaults describe a good link."""
+    """The state of the link between two members. The defaults describe a good link.
+
+    Each member sends a *health probe* to each other member once in each election timeout. A link is
+    *cut* if no probe has arrived in at least one direction for more than five election timeouts.
+
+    A single report cannot show that a link is cut. If node 2 gets no probes from node 3, node 3 may
+    be down. But if node 3 reports that it has been sending probes, the network has lost them. So
+    `find_links` compares the reports of both ends. A link to a member without a report never counts
+    as cut.
+
+    Example: node 2 has had no probe from node 3 for eight election timeouts, and node 3 had one
+    from node 2 a moment ago. Both nodes have run for longer. The link is cut in the direction from
+    3 to 2.
+
+    A link that works, but is slow or loses messages, is found by the members themselves
+    (`node/shared/degradation.py`). `degradation` has their `Problem`.
+    """
 
     #: For how long no probes have arrived in at least one direction; 0 if the link is not cut.
     cut_seconds: float = 0.0
@@ -420,112 +419,14 @@ def _lacks_messages(sender: NodeReport, receiver: NodeReport) -> bool:
     )
 
 
-# ==================================================================================================
-"""Says how far the join of each new node is. It does no I/O.
-
-A node that joins is behind the leader, and a large snapshot can take many minutes. That is normal.
-So a join is a problem only while it makes no progress, or while its node does not answer.
-"""
-
-
-#: A join without progress for this many seconds is a problem.
-_STALLED_JOIN_SECONDS: Final = 10.0
-
-
-def find_joins(observed: Observations, now: float) -> Iterator[Problem]:
-    """Yield the state of each join. `is_warning` is True if the join makes progress."""
-    leader = observed.leader()
-    changed = observed.seconds_since_change(now)
-    for i in observed.joining_ids():
-        text = f"{observed.label(i)} is joining"
-        report = observed.reports().get(i)
-        if leader is None or report is None:
-            text += f": read its log, or run `raftify-cli member remove ADDR -- {i}`"
-            yield Problem(ProblemKind.JOINING, text, node_id=i, seconds=changed)
-            continue
-        ages = [changed, report.progress_seconds]
-        if not leader.has_last_snapshot_failed:
-            ages.append(leader.follower_snapshot_seconds)
-        idle = min((age for age in ages if age is not None), default=0.0)
-        text += f": {_describe_join(report, leader)}"
-        if idle < _STALLED_JOIN_SECONDS:
-            yield Problem(ProblemKind.JOINING, text, is_warning=True)
-        else:
-            text += ". It makes no progress: read its log and that of the leader"
-            yield Problem(ProblemKind.JOINING, text, node_id=i, seconds=idle)
-
-
-def _describe_join(report: NodeReport, leader: NodeReport) -> str:
-    """Say how far the join of the node with `report` is."""
-    if report.applied:
-        return f"it has applied {report.applied:,} of {leader.committed:,} entries"
-    if received := report.snapshot_file_bytes:
-        return f"it has received {received:,} of about {leader.snapshot_bytes:,} snapshot bytes"
-    written = leader.follower_snapshot_seconds
-    if written is not None and written < _STALLED_JOIN_SECONDS:
-        return f"the leader has written {leader.snapshot_file_bytes:,} bytes of a snapshot for it"
-    return "it has received no data yet"
-
-
-# ==================================================================================================
-"""ClusterStatus: the state of a cluster, as `raftify-cli status` and the console show it.
-
-`diagnosis.py` derives it from the responses of the nodes. The names of the fields are the keys in
-the JSON of `status`, so scripts depend on them.
-"""
-
-
-#: A warning of these kinds describes a fault that has ended, and that can happen again.
-_PAST_FAULTS: Final = (ProblemKind.FAILED_ENTRY, ProblemKind.METHOD, ProblemKind.EVENT_LOOP)
-
-
-def is_past_fault(problem: Problem) -> bool:
-    """Return True if the age of `problem` is that of its last occurrence, and not of its start."""
-    return problem.kind in _PAST_FAULTS and problem.is_warning and not problem.is_degradation
-
-
-@dataclass(slots=True)
-class MemberStatus:
-    """One row of the table of members in `raftify-cli status`. An unknown value is None."""
-
-    node_id: int
-    address: str
-    name: str
-    role: str = "no answer"
-    error: str | None = None
-    term: int | None = None
-    last_contact_seconds: float | None = None
-    compacted_index: int | None = None
-    applied: int | None = None
-    committed: int | None = None
-    last_index: int | None = None
-    lag: int | None = None
-    data_bytes: int | None = None
-    snapshot_age_seconds: float | None = None
-    version: str | None = None
-    certificate_days_left: float | None = None
-    disk_seconds: float | None = None
-    loop_seconds: float | None = None
-    round_trip_seconds: float | None = None
-    machine_version: int | None = None
-    entry_classes_hash: str | None = None
-
-    def release(self) -> str | None:
-        """Return the version and the hash of the entry classes, such as "2/1a2b3c4d"."""
-        parts = self.machine_version, self.entry_classes_hash
-        return "/".join(str(part) for part in parts if part) or None
-
-
-class StatusLine(NamedTuple):
-    """A further line of the status, such as "label: text"."""
-
-    label: str
-    text: str
+# -- the status ------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class ClusterStatus:
-    """The state of a cluster.
+    """The state of a cluster, as `raftify-cli status` and the console show it.
+
+    The names of the fields are the keys in the JSON of `status`, so scripts depend on them.
 
     `has_leader` is True if the leader answers, or if a member that answers receives its messages.
     It is False if so many voters have no leader that the rest is no majority, also during an
@@ -575,3 +476,47 @@ class ClusterStatus:
         if not isinstance(problem.kind, ProblemKind):
             return f"{self.label(problem.node_id)} has a problem of the kind `{problem.kind}`"
         return ""
+
+
+@dataclass(slots=True)
+class MemberStatus:
+    """One row of the table of members in `raftify-cli status`. An unknown value is None."""
+
+    node_id: int
+    address: str
+    name: str
+    role: str = "no answer"
+    error: str | None = None
+    term: int | None = None
+    last_contact_seconds: float | None = None
+    compacted_index: int | None = None
+    applied: int | None = None
+    committed: int | None = None
+    last_index: int | None = None
+    lag: int | None = None
+    data_bytes: int | None = None
+    snapshot_age_seconds: float | None = None
+    version: str | None = None
+    certificate_days_left: float | None = None
+    disk_seconds: float | None = None
+    loop_seconds: float | None = None
+    round_trip_seconds: float | None = None
+    machine_version: int | None = None
+    entry_classes_hash: str | None = None
+
+    def release(self) -> str | None:
+        """Return the version and the hash of the entry classes, such as "2/1a2b3c4d"."""
+        parts = self.machine_version, self.entry_classes_hash
+        return "/".join(str(part) for part in parts if part) or None
+
+
+class StatusLine(NamedTuple):
+    """A further line of the status, such as "label: text"."""
+
+    label: str
+    text: str
+
+
+def is_past_fault(problem: Problem) -> bool:
+    """Return True if the age of `problem` is that of its last occurrence, and not of its start."""
+    return problem.kind in _PAST_FAULTS and problem.is_warning and not problem.is_degradation

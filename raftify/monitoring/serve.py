@@ -1,4 +1,11 @@
-"""`serve_http` and `export_metrics`: make a node visible to other programs."""
+"""`serve_http` and `export_metrics`: make a node visible to other programs.
+
+`serve_http` opens an HTTP port, whose routes are in `console.py`. `export_metrics` is for a program
+that serves its metrics itself, so it opens no port. `prometheus.py` has the metrics.
+
+Both functions check their arguments, and only then import their optional libraries. They use only
+the `NodeMonitor` of a node, which gives its health and its report to any thread.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +19,8 @@ from raftify.api.watch import NodeMonitor
 from raftify.errors.arguments import as_list, check_bool, require_extra, text
 from raftify.settings.peers import Address
 
-# ==================================================================================================
-"""`serve_http`: the HTTP port of a node, for health checks, metrics and the console.
-
-This is the public entry point, an async context manager. The port is open until its `async with`
-block ends, and has no TLS and no authentication. The console is served only with `console=True`.
-
-The module checks the arguments, and imports the optional libraries on a thread, because a slow
-import would delay the heartbeats of the node. `routes.py` answers the requests.
-"""
+if TYPE_CHECKING:
+    from prometheus_client import CollectorRegistry
 
 
 @asynccontextmanager
@@ -59,19 +59,6 @@ async def serve_http(
         yield
 
 
-# ==================================================================================================
-"""`export_metrics`: adds a node to a registry of prometheus_client.
-
-This is the public entry point for a program that serves its metrics itself, so it opens no port;
-`http.py` does that. It imports the optional prometheus_client only when it is called.
-`prometheus.py` has the metrics, and removes the node from the registry when the `with` block ends.
-"""
-
-
-if TYPE_CHECKING:
-    from prometheus_client import CollectorRegistry
-
-
 def export_metrics(
     node: object, /, registry: CollectorRegistry | None = None
 ) -> AbstractContextManager[None]:
@@ -93,17 +80,8 @@ def export_metrics(
     return register(monitor_of(node), registry)
 
 
-# ==================================================================================================
-"""Finds the `NodeMonitor` of a `Raft`.
-
-`serve_http` and `export_metrics` accept a `Raft`, also in its blocking form. They use only its
-monitor, which gives the health and the report of the node to any thread. An object without a
-monitor raises TypeError.
-"""
-
-
 def monitor_of(node: object) -> NodeMonitor:
-    """Return the monitor of a node, or of its blocking form."""
+    """Return the monitor of a node, or of its blocking form. Raise TypeError for other objects."""
     monitor = getattr(getattr(node, "__wrapped__", node), "_monitor", None)
     if not isinstance(monitor, NodeMonitor):
         raise TypeError(f"pass a Raft, not {node!r:.60}")

@@ -16,8 +16,7 @@ The files, in the order of reading:
     context.py    the state of a run, and the base class of its actors
     actors.py     the supervisor, the clients, and the final checks
     faults.py     the faults of the network, the processes and the disks
-    workload.py   the interface to the state machine under test
-    kv_store.py   the default workload
+    workload.py   the interface to the state machine under test, and the default workload
     program.py    the command line, for many seeds or for one
 """
 

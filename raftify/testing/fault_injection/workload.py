@@ -1,4 +1,8 @@
-"""The interface between a fault run and the state machine under test."""
+"""The interface between a fault run and the state machine under test.
+
+A program describes its state machine in a subclass of `Workload`. `KeyValueWorkload` is the
+default: a key-value store with queues, in four implementations of `Store`.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,12 @@ from typing import Any, BinaryIO
 from raftify.state_machine import AbstractStateMachine, BinaryWriter, StreamingStateMachine
 from raftify.testing.history.history import History
 from raftify.testing.history.models import FifoQueue, KeyValue, Model
+
+#: Seconds that `SlowStore` takes for each entry.
+_SLOW_SECONDS = 0.004
+_KEYS = ("x", "y", "z")
+_QUEUES = ("q", "r")
+_QUEUE_OPERATIONS = frozenset({"enqueue", "dequeue", "empty"})
 
 
 class Workload(ABC):
@@ -76,15 +86,65 @@ class Workload(ABC):
         return None
 
 
-# ==================================================================================================
-"""The default workload of a fault run: a key-value store with queues, in four implementations."""
+# -- the default workload --------------------------------------------------------------------
 
 
-#: Seconds that `SlowStore` takes for each entry.
-_SLOW_SECONDS = 0.004
-_KEYS = ("x", "y", "z")
-_QUEUES = ("q", "r")
-_QUEUE_OPERATIONS = frozenset({"enqueue", "dequeue", "empty"})
+class KeyValueWorkload(Workload):
+    """Operations on a few keys and queues that all clients share."""
+
+    #: Smaller than some of the proposals, see `encode`.
+    max_proposal_bytes = 2500
+
+    def state_machine(self, random: Random) -> AbstractStateMachine:
+        return random.choice([Store, CoroutineStore, SlowStore, StreamedStore])()
+
+    def draw_write(self, random: Random, number: int) -> Any:
+        key, queue = random.choice(_KEYS), random.choice(_QUEUES)
+        operations = [
+            KeyValue.put(key, number),
+            KeyValue.put(key, number),
+            KeyValue.cas(key, random.randrange(max(number - 20, 0), number + 1), number),
+            KeyValue.cas(key, None, number),
+            FifoQueue.enqueue(queue, number),
+            FifoQueue.enqueue(queue, number),
+            FifoQueue.dequeue(queue),
+        ]
+        if random.random() < 0.03:
+            return KeyValue.delete(key)
+        return random.choice(operations)
+
+    def draw_read(self, random: Random) -> Any:
+        if random.random() < 0.8:
+            return KeyValue.get(random.choice(_KEYS))
+        return FifoQueue.empty(random.choice(_QUEUES))
+
+    def encode(self, operation: Any, number: int) -> bytes:
+        # A few proposals exceed the limits of messages, Readies and snapshot chunks.
+        padding = b" " * 3000 if number % 23 == 0 else b""
+        return json.dumps([number, operation]).encode() + padding
+
+    def decode(self, operation: Any, result: bytes) -> Any:
+        return json.loads(result)
+
+    def read(self, machine: AbstractStateMachine, operation: Any) -> Any:
+        assert isinstance(machine, Store)
+        return machine.read(operation)
+
+    def encode_query(self, operation: Any) -> bytes:
+        return json.dumps(operation).encode()
+
+    def models(self, history: History) -> Sequence[tuple[Model[Any], History]]:
+        queues = History(
+            operation for operation in history if operation.input[0] in _QUEUE_OPERATIONS
+        )
+        keys = History(
+            operation for operation in history if operation.input[0] not in _QUEUE_OPERATIONS
+        )
+        return [(KeyValue(), keys), (FifoQueue(), queues)]
+
+    def applied(self, machine: AbstractStateMachine) -> Iterable[Hashable]:
+        assert isinstance(machine, Store)
+        return machine.applied
 
 
 class Store(AbstractStateMachine):
@@ -190,61 +250,3 @@ class StreamedStore(StreamingStateMachine, Store):
 
     def restore(self, data: bytes) -> None:
         self.load(data)
-
-
-class KeyValueWorkload(Workload):
-    """Operations on a few keys and queues that all clients share."""
-
-    #: Smaller than some of the proposals, see `encode`.
-    max_proposal_bytes = 2500
-
-    def state_machine(self, random: Random) -> AbstractStateMachine:
-        return random.choice([Store, CoroutineStore, SlowStore, StreamedStore])()
-
-    def draw_write(self, random: Random, number: int) -> Any:
-        key, queue = random.choice(_KEYS), random.choice(_QUEUES)
-        operations = [
-            KeyValue.put(key, number),
-            KeyValue.put(key, number),
-            KeyValue.cas(key, random.randrange(max(number - 20, 0), number + 1), number),
-            KeyValue.cas(key, None, number),
-            FifoQueue.enqueue(queue, number),
-            FifoQueue.enqueue(queue, number),
-            FifoQueue.dequeue(queue),
-        ]
-        if random.random() < 0.03:
-            return KeyValue.delete(key)
-        return random.choice(operations)
-
-    def draw_read(self, random: Random) -> Any:
-        if random.random() < 0.8:
-            return KeyValue.get(random.choice(_KEYS))
-        return FifoQueue.empty(random.choice(_QUEUES))
-
-    def encode(self, operation: Any, number: int) -> bytes:
-        # A few proposals exceed the limits of messages, Readies and snapshot chunks.
-        padding = b" " * 3000 if number % 23 == 0 else b""
-        return json.dumps([number, operation]).encode() + padding
-
-    def decode(self, operation: Any, result: bytes) -> Any:
-        return json.loads(result)
-
-    def read(self, machine: AbstractStateMachine, operation: Any) -> Any:
-        assert isinstance(machine, Store)
-        return machine.read(operation)
-
-    def encode_query(self, operation: Any) -> bytes:
-        return json.dumps(operation).encode()
-
-    def models(self, history: History) -> Sequence[tuple[Model[Any], History]]:
-        queues = History(
-            operation for operation in history if operation.input[0] in _QUEUE_OPERATIONS
-        )
-        keys = History(
-            operation for operation in history if operation.input[0] not in _QUEUE_OPERATIONS
-        )
-        return [(KeyValue(), keys), (FifoQueue(), queues)]
-
-    def applied(self, machine: AbstractStateMachine) -> Iterable[Hashable]:
-        assert isinstance(machine, Store)
-        return machine.applied

@@ -18,13 +18,10 @@ See docs/state-machines/testing.md.
 
 The files, in the order of reading:
 
-    history.py           the operations that clients have called
-    recorder.py          records them
+    history.py           the operations that clients have called, and their recorder
     models.py            the sequential objects that specify the results
-    linearizability.py   the checker
-    search.py            its search for a valid order
-    log_order.py         checks whether a known order explains a history
-    session_checks.py    checks of single guarantees
+    linearizability.py   the checker, and the checks of single guarantees
+    search.py            its search for a valid order, and the check of a known order
     diagram.py           draws the result
 """
 

@@ -1,4 +1,7 @@
-"""The history of the operations that the clients of a system called, and its journal format.
+"""The history of the operations that the clients of a system called, and how it is recorded.
+
+A `History` is a sequence of `Operation` objects. A `Recorder` creates it: in a simulation, in
+threads, or in several processes. It can also write a *journal*, which survives its process.
 
 A journal has one JSON line for each call and one for each return. The call is written before the
 operation starts, the return after it has ended. If the process is killed in between, the operation
@@ -23,6 +26,9 @@ from typing import Any, Self, TextIO, overload
 from raftify.concurrency.tasks import monotonic
 from raftify.errors import NodeStopped, PeerUnreachable, Rejected
 from raftify.errors.arguments import user_path
+
+#: Exceptions that guarantee that the operation had no effect and will not have one later.
+NO_EFFECT_ERRORS = (Rejected, PeerUnreachable, NodeStopped)
 
 
 class Outcome(Enum):
@@ -152,150 +158,6 @@ class History(Sequence[Operation]):
 
     def __repr__(self) -> str:
         return f"History({list(self._operations)!r})"
-
-
-def validate_operations(history: Iterable[Any]) -> list[Operation]:
-    """Return the operations of `history` as a list.
-
-    Raises:
-        TypeError: an element is not an `Operation`.
-    """
-    operations = list(history)
-    for operation in operations:
-        if not isinstance(operation, Operation):
-            raise TypeError(
-                f"{operation!r} is not an Operation; pass the result of `Recorder.history`, or "
-                "create operations with Operation(client, input, output, called, returned)"
-            )
-    return operations
-
-
-def check_hashable(value: Any, source: Any) -> None:
-    """Raise an error if `value` is not hashable.
-
-    Args:
-        value: the value to check.
-        source: the operation or model that contains the value, for the error message.
-
-    Raises:
-        TypeError: `value` is not hashable.
-    """
-    try:
-        hash(value)
-    except TypeError:
-        raise TypeError(
-            f"{value!r} of {source!r} is not hashable; use tuples instead of lists, frozensets "
-            "instead of sets, tuples of pairs instead of dicts, and `frozen=True` for a dataclass"
-        ) from None
-
-
-def call_line(number: int, client: Hashable, request: Any, time: float) -> str:
-    """Return the journal line for the start of operation `number`, without a newline.
-
-    Raises:
-        TypeError: `client` or `request` cannot be written to a journal.
-    """
-    return json.dumps(
-        {"call": number, "client": _to_json(client), "input": _to_json(request), "at": time}
-    )
-
-
-def return_line(number: int, outcome: Outcome, output: Any, time: float) -> str:
-    """Return the journal line for the end of operation `number`, without a newline.
-
-    Raises:
-        TypeError: `output` cannot be written to a journal.
-    """
-    event = {"return": number, "outcome": outcome.value, "output": _to_json(output), "at": time}
-    return json.dumps(event)
-
-
-def journal_lines(operations: Iterable[Operation]) -> Iterator[str]:
-    """Yield the journal lines of `operations`. `read_operations` is the inverse.
-
-    Raises:
-        TypeError: a client, request or output cannot be written to a journal.
-    """
-    for number, operation in enumerate(operations):
-        yield call_line(number, operation.client, operation.input, operation.called)
-        if operation.returned is not None:
-            yield return_line(number, operation.outcome, operation.output, operation.returned)
-
-
-def read_operations(lines: Iterable[str]) -> list[Operation]:
-    """Return the operations of one journal, in the order of their calls.
-
-    An incomplete last line is ignored, because a killed process can leave one.
-
-    Raises:
-        ValueError: another line is damaged, or a return has no call. The message contains the line
-            number or the numbers of the operations.
-    """
-    complete = [line for line in lines if line.strip()]
-    calls: dict[int, dict[str, Any]] = {}
-    returns: dict[int, dict[str, Any]] = {}
-    for line_number, line in enumerate(complete, 1):
-        try:
-            event = json.loads(line)
-        except ValueError as error:
-            if line_number == len(complete) and not line.endswith("\n"):
-                break
-            raise ValueError(f"line {line_number} is not valid JSON: {error}") from error
-        try:
-            (calls if "call" in event else returns)[_event_number(event)] = event
-        except (KeyError, TypeError) as error:
-            raise ValueError(
-                f"line {line_number} is neither a call nor a return: {line.strip()}"
-            ) from error
-    unknown_calls = returns.keys() - calls.keys()
-    if unknown_calls:
-        raise ValueError(f"operations {sorted(unknown_calls)} have a return but no call")
-    return [_operation_from_events(call, returns.get(number)) for number, call in calls.items()]
-
-
-def _operation_from_events(call: dict[str, Any], end: dict[str, Any] | None) -> Operation:
-    client, request, called = _from_json(call["client"]), _from_json(call["input"]), call["at"]
-    if end is None:
-        return Operation(client, request, None, called, None, Outcome.UNKNOWN)
-    return Operation(
-        client, request, _from_json(end["output"]), called, end["at"], Outcome(end["outcome"])
-    )
-
-
-def _event_number(event: dict[str, Any]) -> int:
-    number = event["call"] if "call" in event else event["return"]
-    if not isinstance(number, int) or not isinstance(event["at"], int | float):
-        raise TypeError
-    return number
-
-
-def _to_json(value: Any) -> Any:
-    if value is None or isinstance(value, bool | int | float | str):
-        return value
-    if isinstance(value, bytes):
-        return {"bytes": value.hex()}
-    if isinstance(value, tuple):
-        return [_to_json(item) for item in value]
-    raise TypeError(
-        f"{value!r} cannot be written to a journal; use None, bool, int, float, str, bytes, "
-        "or tuples of these"
-    )
-
-
-def _from_json(value: Any) -> Any:
-    if isinstance(value, list):
-        return tuple(_from_json(item) for item in value)
-    if isinstance(value, dict):
-        return bytes.fromhex(value["bytes"])
-    return value
-
-
-# ==================================================================================================
-"""Records the operations of clients: in a simulation, in threads, or in several processes."""
-
-
-#: Exceptions that guarantee that the operation had no effect and will not have one later.
-NO_EFFECT_ERRORS = (Rejected, PeerUnreachable, NodeStopped)
 
 
 class Recorder:
@@ -437,3 +299,142 @@ class Call:
             self.failed()
         else:
             self.unknown()
+
+
+def validate_operations(history: Iterable[Any]) -> list[Operation]:
+    """Return the operations of `history` as a list.
+
+    Raises:
+        TypeError: an element is not an `Operation`.
+    """
+    operations = list(history)
+    for operation in operations:
+        if not isinstance(operation, Operation):
+            raise TypeError(
+                f"{operation!r} is not an Operation; pass the result of `Recorder.history`, or "
+                "create operations with Operation(client, input, output, called, returned)"
+            )
+    return operations
+
+
+def check_hashable(value: Any, source: Any) -> None:
+    """Raise an error if `value` is not hashable.
+
+    Args:
+        value: the value to check.
+        source: the operation or model that contains the value, for the error message.
+
+    Raises:
+        TypeError: `value` is not hashable.
+    """
+    try:
+        hash(value)
+    except TypeError:
+        raise TypeError(
+            f"{value!r} of {source!r} is not hashable; use tuples instead of lists, frozensets "
+            "instead of sets, tuples of pairs instead of dicts, and `frozen=True` for a dataclass"
+        ) from None
+
+
+# -- the journal -----------------------------------------------------------------------------
+
+
+def call_line(number: int, client: Hashable, request: Any, time: float) -> str:
+    """Return the journal line for the start of operation `number`, without a newline.
+
+    Raises:
+        TypeError: `client` or `request` cannot be written to a journal.
+    """
+    return json.dumps(
+        {"call": number, "client": _to_json(client), "input": _to_json(request), "at": time}
+    )
+
+
+def return_line(number: int, outcome: Outcome, output: Any, time: float) -> str:
+    """Return the journal line for the end of operation `number`, without a newline.
+
+    Raises:
+        TypeError: `output` cannot be written to a journal.
+    """
+    event = {"return": number, "outcome": outcome.value, "output": _to_json(output), "at": time}
+    return json.dumps(event)
+
+
+def journal_lines(operations: Iterable[Operation]) -> Iterator[str]:
+    """Yield the journal lines of `operations`. `read_operations` is the inverse.
+
+    Raises:
+        TypeError: a client, request or output cannot be written to a journal.
+    """
+    for number, operation in enumerate(operations):
+        yield call_line(number, operation.client, operation.input, operation.called)
+        if operation.returned is not None:
+            yield return_line(number, operation.outcome, operation.output, operation.returned)
+
+
+def read_operations(lines: Iterable[str]) -> list[Operation]:
+    """Return the operations of one journal, in the order of their calls.
+
+    An incomplete last line is ignored, because a killed process can leave one.
+
+    Raises:
+        ValueError: another line is damaged, or a return has no call. The message contains the line
+            number or the numbers of the operations.
+    """
+    complete = [line for line in lines if line.strip()]
+    calls: dict[int, dict[str, Any]] = {}
+    returns: dict[int, dict[str, Any]] = {}
+    for line_number, line in enumerate(complete, 1):
+        try:
+            event = json.loads(line)
+        except ValueError as error:
+            if line_number == len(complete) and not line.endswith("\n"):
+                break
+            raise ValueError(f"line {line_number} is not valid JSON: {error}") from error
+        try:
+            (calls if "call" in event else returns)[_event_number(event)] = event
+        except (KeyError, TypeError) as error:
+            raise ValueError(
+                f"line {line_number} is neither a call nor a return: {line.strip()}"
+            ) from error
+    unknown_calls = returns.keys() - calls.keys()
+    if unknown_calls:
+        raise ValueError(f"operations {sorted(unknown_calls)} have a return but no call")
+    return [_operation_from_events(call, returns.get(number)) for number, call in calls.items()]
+
+
+def _operation_from_events(call: dict[str, Any], end: dict[str, Any] | None) -> Operation:
+    client, request, called = _from_json(call["client"]), _from_json(call["input"]), call["at"]
+    if end is None:
+        return Operation(client, request, None, called, None, Outcome.UNKNOWN)
+    return Operation(
+        client, request, _from_json(end["output"]), called, end["at"], Outcome(end["outcome"])
+    )
+
+
+def _event_number(event: dict[str, Any]) -> int:
+    number = event["call"] if "call" in event else event["return"]
+    if not isinstance(number, int) or not isinstance(event["at"], int | float):
+        raise TypeError
+    return number
+
+
+def _to_json(value: Any) -> Any:
+    if value is None or isinstance(value, bool | int | float | str):
+        return value
+    if isinstance(value, bytes):
+        return {"bytes": value.hex()}
+    if isinstance(value, tuple):
+        return [_to_json(item) for item in value]
+    raise TypeError(
+        f"{value!r} cannot be written to a journal; use None, bool, int, float, str, bytes, "
+        "or tuples of these"
+    )
+
+
+def _from_json(value: Any) -> Any:
+    if isinstance(value, list):
+        return tuple(_from_json(item) for item in value)
+    if isinstance(value, dict):
+        return bytes.fromhex(value["bytes"])
+    return value

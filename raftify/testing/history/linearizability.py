@@ -1,9 +1,18 @@
-"""The linearizability checker (Herlihy and Wing 1990).
+"""The checks of a history: linearizability (Herlihy and Wing 1990), and single guarantees.
 
 A history is linearizable if each operation can be assigned one moment between its call and its
 return, such that the operations, executed in the order of these moments, return the recorded
 outputs. An operation of unknown outcome may take effect at any moment after its call, or never. A
-failed operation never takes effect.
+failed operation never takes effect. `check` decides this, with the search in `search.py`.
+
+The other functions check single guarantees, such as the session guarantees of Terry et al. (1994).
+They need no search and report a problem more clearly than `check`. Each function returns the
+anomalies that it found. Pass them to `assert_no_anomalies` in a test:
+
+    assert_no_anomalies(monotonic_reads(recorder.history()))
+
+Every linearizable history passes these checks. Reads that are not linearizable, such as reads of
+the local state, still provide some of the guarantees.
 """
 
 from __future__ import annotations
@@ -33,6 +42,15 @@ MAX_STEPS = 1_000_000
 _EXPLANATION_STEPS = 20_000
 #: Maximum number of operations that the explanation lists for each partial linearization.
 _MAX_LISTED = 8
+
+_APPLIED_ONCE = "applied once"
+_NO_LOST_WRITES = "no lost writes"
+_NO_FAILED_WRITES_APPLIED = "no failed writes applied"
+_MONOTONIC_READS = "monotonic reads"
+_NO_PHANTOM = "no phantom values"
+_READ_YOUR_WRITES = "read your writes"
+Key = Hashable
+Value = Any
 
 
 def check(
@@ -386,25 +404,7 @@ def _format_times(operation: Operation, start: float) -> str:
     return f"{operation.called - start:.6f} .. {returned}"
 
 
-# ==================================================================================================
-"""Checks of single guarantees, such as the session guarantees of Terry et al. (1994).
-
-They need no search and report a problem more clearly than `check`. Each function returns the
-anomalies that it found. Pass them to `assert_no_anomalies` in a test:
-
-    assert_no_anomalies(monotonic_reads(recorder.history()))
-
-Every linearizable history passes these checks. Reads that are not linearizable, such as reads of
-the local state, still provide some of the guarantees.
-"""
-
-
-_APPLIED_ONCE = "applied once"
-_NO_LOST_WRITES = "no lost writes"
-_NO_FAILED_WRITES_APPLIED = "no failed writes applied"
-_MONOTONIC_READS = "monotonic reads"
-_NO_PHANTOM = "no phantom values"
-_READ_YOUR_WRITES = "read your writes"
+# -- single guarantees -----------------------------------------------------------------------
 
 
 def read_your_writes(history: Iterable[Operation]) -> list[Anomaly]:
@@ -610,10 +610,6 @@ def assert_no_anomalies(anomalies: Iterable[Anomaly]) -> None:
     messages = [str(anomaly) for anomaly in anomalies]
     if messages:
         raise CheckFailed("\n".join(messages))
-
-
-Key = Hashable
-Value = Any
 
 
 def _written_by(operation: Operation) -> tuple[Key, Value] | None:

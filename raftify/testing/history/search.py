@@ -10,6 +10,10 @@ operation can be placed. A configuration that used more of them than an earlier 
 otherwise equal, is skipped, too. `IndeterminateOps` selects the operations that are worth trying.
 The search first considers only orders with few consecutive operations of unknown outcome, because
 most correct histories have such an order.
+
+A replicated log defines the order in which the writes took effect. If this order explains all
+outputs, no search is needed. `WitnessOrder` checks that. It does not trust the order, and accepts
+it only if the model confirms it.
 """
 
 from __future__ import annotations
@@ -551,13 +555,7 @@ def _previous_equal_requests(operations: Sequence[Operation]) -> list[int]:
     return previous
 
 
-# ==================================================================================================
-"""Checks whether a known order of the writes explains a history.
-
-A replicated log defines the order in which the writes took effect. If this order explains all
-outputs, no search is needed. The order is not trusted: it is accepted only if the model confirms
-it.
-"""
+# -- a known order of the writes -------------------------------------------------------------
 
 
 class WitnessOrder:

@@ -7,13 +7,10 @@ Each invariant is an observer of the simulation. Its docstring states the proper
 
 The files, in the order of reading:
 
-    base.py            the base classes, and the state that they share
-    elections.py       terms and votes
-    log.py             the log, the commit index and snapshots
-    durability.py      nodes rely only on data that survives a crash
-    membership.py      changes of the membership
-    reads.py           linearizable reads
-    state_machine.py   the state machines
+    base.py         the base classes, and the state that they share
+    elections.py    terms, votes, and changes of the membership
+    log.py          the log, snapshots, linearizable reads, and the state machines
+    durability.py   nodes rely only on data that survives a crash
 """
 
 from __future__ import annotations

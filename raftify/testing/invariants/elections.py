@@ -1,4 +1,4 @@
-"""Invariants of elections and of membership changes."""
+"""Invariants of elections: terms, votes, and the changes of the membership that elects."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ from raftify.testing.invariants.base import (
 )
 from raftify.testing.simulation.observer import NodeView
 
-# ==================================================================================================
-"""Invariants of elections, terms and votes."""
+# -- terms and votes -------------------------------------------------------------------------
 
 
 #: Messages on which other nodes rely. The node must not return to an earlier term after them.
@@ -209,6 +208,74 @@ class VoteRequiresUpToDateLog(Invariant):
             )
 
 
+class VoteRejectedForCause(Invariant):
+    """A node that has not voted yet does not reject a candidate with an up-to-date log.
+
+    Raft paper, sections 5.2 and 5.4.1. Otherwise the cluster might never elect a leader.
+
+    There is one exception, the election priority: if both logs end at the same entry, a node that
+    can be elected itself may reject the candidate. This does not apply to the target of a leader
+    transfer (thesis 3.10). Pre-votes are not checked, and neither are nodes that have known a
+    leader in the term. A rejection is sent only after the term is durable. By then the node may
+    know that it was removed, so the check uses the earlier state.
+
+    A node also rejects each request of a lower term (section 5.1). That response looks the same, so
+    the node is not checked against that candidate in its current term.
+    """
+
+    cites = "Raft paper §5.2, §5.4.1"
+
+    def __init__(self) -> None:
+        #: The receiver, its term and the sender of each request of a lower term.
+        self._old_requests: set[tuple[int, int, int]] = set()
+        self._requests: dict[tuple[int, int], Message] = {}
+        self._leader_known_in: dict[int, int] = {}
+        #: For each node that cannot be elected: the term since which this is the case.
+        self._not_promotable_since: dict[int, int] = {}
+
+    def on_step(self, node: NodeView) -> None:
+        core = node.raft
+        if core is None:
+            return
+        if core.leader_id:
+            self._leader_known_in[node.id] = core.term
+        if core.promotable:
+            self._not_promotable_since.pop(node.id, None)
+        else:
+            self._not_promotable_since.setdefault(node.id, core.term)
+
+    def on_receive(self, node: NodeView, message: Message) -> None:
+        term = node.raft.term if node.raft else 0
+        if message.msg_type is MessageType.REQUEST_VOTE and message.term < term:
+            self._old_requests.add((node.id, term, message.from_))
+
+    def on_send(self, node: NodeView, message: Message) -> None:
+        if message.msg_type is MessageType.REQUEST_VOTE:
+            self._requests[node.id, message.term] = message
+        elif message.msg_type is MessageType.REQUEST_VOTE_RESPONSE and message.reject:
+            request = self._requests.get((message.to, message.term))
+            is_old = (node.id, message.term, message.to) in self._old_requests
+            if request is not None and not is_old:
+                self._check_rejection(node, request)
+
+    def _check_rejection(self, node: NodeView, request: Message) -> None:
+        core = node.raft
+        if core is None or core.term != request.term or core.vote or core.leader_id:
+            return
+        if self._leader_known_in.get(node.id) == core.term:
+            return
+        own = (core.raft_log.last_term(), core.raft_log.last_index())
+        candidate = (request.log_term, request.index)
+        is_transfer_target = request.context == CAMPAIGN_TRANSFER
+        not_promotable = self._not_promotable_since.get(node.id, core.term) < core.term
+        if candidate > own or (candidate == own and (is_transfer_target or not_promotable)):
+            self.fail(
+                f"node {node.id} rejected node {request.from_} in term {core.term} without having "
+                f"voted for another candidate: its own log ends at index {own[1]} (term {own[0]}), "
+                f"that of the candidate at index {candidate[1]} (term {candidate[0]})"
+            )
+
+
 class NoVoteDuringLease(Invariant):
     """With `check_quorum`, a node ignores candidates for an election timeout after a heartbeat.
 
@@ -322,8 +389,7 @@ class MonotonicTerm(Invariant):
             self._sent[node.id] = max(message.term, self._sent.get(node.id, 0))
 
 
-# ==================================================================================================
-"""Invariants of membership changes, and of the votes that new voters need."""
+# -- membership changes ----------------------------------------------------------------------
 
 
 class OneChangeAtATime(LogInvariant):
@@ -484,71 +550,3 @@ def _is_quorum(subset: int, voter_sets: list[int]) -> bool:
     return all(
         (subset & voter_set).bit_count() * 2 > voter_set.bit_count() for voter_set in voter_sets
     )
-
-
-class VoteRejectedForCause(Invariant):
-    """A node that has not voted yet does not reject a candidate with an up-to-date log.
-
-    Raft paper, sections 5.2 and 5.4.1. Otherwise the cluster might never elect a leader.
-
-    There is one exception, the election priority: if both logs end at the same entry, a node that
-    can be elected itself may reject the candidate. This does not apply to the target of a leader
-    transfer (thesis 3.10). Pre-votes are not checked, and neither are nodes that have known a
-    leader in the term. A rejection is sent only after the term is durable. By then the node may
-    know that it was removed, so the check uses the earlier state.
-
-    A node also rejects each request of a lower term (section 5.1). That response looks the same, so
-    the node is not checked against that candidate in its current term.
-    """
-
-    cites = "Raft paper §5.2, §5.4.1"
-
-    def __init__(self) -> None:
-        #: The receiver, its term and the sender of each request of a lower term.
-        self._old_requests: set[tuple[int, int, int]] = set()
-        self._requests: dict[tuple[int, int], Message] = {}
-        self._leader_known_in: dict[int, int] = {}
-        #: For each node that cannot be elected: the term since which this is the case.
-        self._not_promotable_since: dict[int, int] = {}
-
-    def on_step(self, node: NodeView) -> None:
-        core = node.raft
-        if core is None:
-            return
-        if core.leader_id:
-            self._leader_known_in[node.id] = core.term
-        if core.promotable:
-            self._not_promotable_since.pop(node.id, None)
-        else:
-            self._not_promotable_since.setdefault(node.id, core.term)
-
-    def on_receive(self, node: NodeView, message: Message) -> None:
-        term = node.raft.term if node.raft else 0
-        if message.msg_type is MessageType.REQUEST_VOTE and message.term < term:
-            self._old_requests.add((node.id, term, message.from_))
-
-    def on_send(self, node: NodeView, message: Message) -> None:
-        if message.msg_type is MessageType.REQUEST_VOTE:
-            self._requests[node.id, message.term] = message
-        elif message.msg_type is MessageType.REQUEST_VOTE_RESPONSE and message.reject:
-            request = self._requests.get((message.to, message.term))
-            is_old = (node.id, message.term, message.to) in self._old_requests
-            if request is not None and not is_old:
-                self._check_rejection(node, request)
-
-    def _check_rejection(self, node: NodeView, request: Message) -> None:
-        core = node.raft
-        if core is None or core.term != request.term or core.vote or core.leader_id:
-            return
-        if self._leader_known_in.get(node.id) == core.term:
-            return
-        own = (core.raft_log.last_term(), core.raft_log.last_index())
-        candidate = (request.log_term, request.index)
-        is_transfer_target = request.context == CAMPAIGN_TRANSFER
-        not_promotable = self._not_promotable_since.get(node.id, core.term) < core.term
-        if candidate > own or (candidate == own and (is_transfer_target or not_promotable)):
-            self.fail(
-                f"node {node.id} rejected node {request.from_} in term {core.term} without having "
-                f"voted for another candidate: its own log ends at index {own[1]} (term {own[0]}), "
-                f"that of the candidate at index {candidate[1]} (term {candidate[0]})"
-            )

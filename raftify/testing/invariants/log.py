@@ -1,4 +1,4 @@
-"""Invariants of the log, of reads and of the state machines."""
+"""Invariants of the log, and of its readers: linearizable reads and the state machines."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from raftify.testing.invariants.base import (
 )
 from raftify.testing.simulation.observer import NodeView
 
-# ==================================================================================================
-"""Invariants of the log, the commit index and snapshots."""
+# -- the log, the commit index and snapshots -------------------------------------------------
 
 
 class LogMatching(LogInvariant):
@@ -394,31 +393,7 @@ class SnapshotKeepsMatchingLog(Invariant):
             )
 
 
-# ==================================================================================================
-"""Invariants of linearizable reads."""
-
-
-@dataclass(slots=True)
-class _LeaderTerm:
-    """The reads and heartbeats of one process in one term.
-
-    Args:
-        name: the number of the node's starts, and the term.
-        pending_reads: for each read the time of the request and the commit index at this time.
-        round_times: for each heartbeat round the time at which it was first sent.
-        confirmed_rounds: for each node the latest round to which it responded, as the time of that
-            round.
-        has_lease: whether the leader had a lease before the current step. A leader transfer can end
-            the lease in the same step, after it was used for reads.
-
-    Times are numbers of events, not seconds.
-    """
-
-    name: tuple[int, int]
-    pending_reads: dict[bytes, tuple[int, int]] = field(default_factory=dict)
-    round_times: dict[bytes, int] = field(default_factory=dict)
-    confirmed_rounds: dict[int, int] = field(default_factory=dict)
-    has_lease: bool = False
+# -- linearizable reads ----------------------------------------------------------------------
 
 
 class ReadIndexHasQuorum(Invariant):
@@ -515,6 +490,29 @@ class ReadIndexHasQuorum(Invariant):
         return leader_term
 
 
+@dataclass(slots=True)
+class _LeaderTerm:
+    """The reads and heartbeats of one process in one term.
+
+    Args:
+        name: the number of the node's starts, and the term.
+        pending_reads: for each read the time of the request and the commit index at this time.
+        round_times: for each heartbeat round the time at which it was first sent.
+        confirmed_rounds: for each node the latest round to which it responded, as the time of that
+            round.
+        has_lease: whether the leader had a lease before the current step. A leader transfer can end
+            the lease in the same step, after it was used for reads.
+
+    Times are numbers of events, not seconds.
+    """
+
+    name: tuple[int, int]
+    pending_reads: dict[bytes, tuple[int, int]] = field(default_factory=dict)
+    round_times: dict[bytes, int] = field(default_factory=dict)
+    confirmed_rounds: dict[int, int] = field(default_factory=dict)
+    has_lease: bool = False
+
+
 class LeaseEndsWithTransfer(Invariant):
     """A leader does not use its lease for reads after it has started a leader transfer.
 
@@ -547,8 +545,7 @@ class LeaseEndsWithTransfer(Invariant):
             )
 
 
-# ==================================================================================================
-"""Invariants of the state machines."""
+# -- state machines --------------------------------------------------------------------------
 
 
 class StateMachineSafety(Invariant):

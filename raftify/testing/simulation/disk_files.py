@@ -1,8 +1,16 @@
-"""The files of a simulated disk, and the access of one process to the disk.
+"""What a simulated disk stores, and the access of one process to it.
 
-The content of a file is durable after a sync of the file, its name after a sync of the folder. A
-power failure loses the rest completely or partly: bytes at the end of a file are missing or zero,
-and each unsynced creation, renaming or removal of a file has either happened or not.
+The classes `Stored...` and `Tables` have the data, which outlives a process. The classes
+`Simulated...` implement the interfaces of the real storage for one process. Its `DiskHandle`
+decides whether an operation fails or crashes. There are three kinds of data:
+
+- Files. The content of a file is durable after a sync of the file, its name after a sync of the
+  folder. A power failure loses the rest completely or partly: bytes at the end of a file are
+  missing or zero, and each unsynced creation, renaming or removal of a file has either happened or
+  not.
+- The records of LMDB. A write transaction is atomic and durable, as in LMDB: LMDB writes changed
+  pages to unused places, and activates them at the end by writing and syncing a meta page.
+- The tail file. A crash tears its write at sector boundaries.
 """
 
 from __future__ import annotations
@@ -16,6 +24,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -23,13 +32,21 @@ from typing import TYPE_CHECKING, Any, Final
 from raftify.errors import StorageError, StorageFull
 from raftify.storage.backend import FULL_ERRORS, UNLIMITED, os_errors
 from raftify.storage.key_value import SearchingCursor
-from raftify.storage.records.format import LOG_DB, META_DB
+from raftify.storage.records.format import LOG_DB, META_DB, pack_key
+from raftify.storage.records.tail import PAGE_BYTES
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 #: Called with a description and the content of each durable write.
 OnPersisted = Callable[[str, Sequence[bytes]], None]
+
+#: Number of transactions that can be undone, to simulate a disk that returns old data.
+_MAX_UNDO: Final = 64
+#: The same value as in `LmdbEnvironment`.
+_HEADROOM_BYTES: Final = 16 << 20
+_SECTOR_BYTES: Final = 512
+_ZEROS: Final = bytes(PAGE_BYTES)
 
 
 class ProcessIsDead(StorageError):
@@ -114,6 +131,9 @@ class DiskHandle:
         self._operations_left = -1
         self._crash()
         return self.check_alive()
+
+
+# -- files -----------------------------------------------------------------------------------
 
 
 class StoredFile:
@@ -318,19 +338,7 @@ def _do_nothing() -> None:
     """Drop a write."""
 
 
-# ==================================================================================================
-"""A simulated LMDB environment: tables of records, and the access of one process to them.
-
-`SimulatedEnvironment` has the methods of `LmdbEnvironment`. A write transaction is atomic and
-durable, as in LMDB: LMDB writes changed pages to unused places, and activates them at the end by
-writing and syncing a meta page.
-"""
-
-
-#: Number of transactions that can be undone, to simulate a disk that returns old data.
-_MAX_UNDO: Final = 64
-#: The same value as in `LmdbEnvironment`.
-_HEADROOM_BYTES: Final = 16 << 20
+# -- the LMDB environment --------------------------------------------------------------------
 
 
 class StoredTable:
@@ -602,3 +610,91 @@ class SimulatedTransaction:
         before = table.put(key, value)
         self._changes.append(KeyChange(table, key, before))
         return before
+
+
+# -- the tail file ---------------------------------------------------------------------------
+
+
+class SimulatedTailFile:
+    """Implements `TailFile` for one process. The table has no pages that were never written."""
+
+    #: Smaller than on a real disk, so that short runs also reach the end of the file.
+    size_bytes = 32 * PAGE_BYTES
+
+    def __init__(
+        self,
+        path: Path,
+        tables: Tables,
+        handle: DiskHandle | None = None,
+        random: Random | None = None,
+        folder_image: Callable[[], object] = dict,
+    ) -> None:
+        """Without `handle`, only `read` works, and no fault affects it."""
+        self.path = path
+        self._tables, self._handle, self._folder_image = tables, handle, folder_image
+        self._random = random or Random(0)
+
+    def read(self) -> bytes:
+        if self._handle is not None and (number := self._handle.read_error()):
+            raise OSError(number, os.strerror(number))
+        pages = self._tables.tail
+        keys = _page_keys(self.size_bytes if pages.keys else 0)
+        return b"".join([pages.values.get(key, _ZEROS) for key in keys])
+
+    def create(self, data: bytes) -> None:
+        self.remove()
+        starts = range(0, len(data), PAGE_BYTES)
+        self._write({at: page for at in starts if (page := data[at : at + PAGE_BYTES]) != _ZEROS})
+
+    def write(self, offsets: tuple[int, int], data: bytes) -> None:
+        self._write(dict.fromkeys(offsets, data))
+
+    def _write(self, parts: Mapping[int, bytes]) -> None:
+        assert self._handle is not None
+        pages = {
+            pack_key(offset + at): data[at : at + PAGE_BYTES]
+            for offset, data in parts.items()
+            for at in range(0, len(data), PAGE_BYTES)
+        }
+        without_padding = sum(len(page.rstrip(b"\0")) for page in pages.values())
+        if number := self._handle.write_error(without_padding):
+            raise OSError(number, os.strerror(number))
+
+        def tear() -> None:
+            self._store({key: self._torn(key, page) for key, page in pages.items()})
+
+        self._handle.write(keep=lambda: self._store(pages), drop=tear)
+
+    def _torn(self, key: bytes, new: bytes) -> bytes:
+        """Return a page in which each sector is old, new or garbage."""
+        old, random = self._tables.tail.values.get(key, _ZEROS), self._random
+        return b"".join(
+            random.choice((old, new, random.randbytes(PAGE_BYTES)))[at : at + _SECTOR_BYTES]
+            for at in range(0, PAGE_BYTES, _SECTOR_BYTES)
+        )
+
+    def _store(self, pages: Mapping[bytes, bytes | None]) -> None:
+        assert self._handle is not None
+        tables, table = self._tables, self._tables.tail
+        changes = [KeyChange(table, key, table.put(key, page)) for key, page in pages.items()]
+        tables.commits.append(Commit(tables.last_txn_id + 1, changes, self._folder_image()))
+        self._handle.on_persisted(f"{len(pages)} tail pages", [p or b"" for p in pages.values()])
+
+    def sync(self) -> None:
+        """Do nothing: a write that a crash has not torn is durable."""
+
+    def check(self) -> None:
+        """Do nothing: no other program changes a simulated disk."""
+
+    def remove(self) -> None:
+        assert self._handle is not None
+        if pages := dict.fromkeys(self._tables.tail.keys):
+            self._handle.write(keep=lambda: self._store(pages), drop=lambda: None)
+
+    def close(self) -> None:
+        """Do nothing: closing a file does not change it."""
+
+
+@cache
+def _page_keys(size_bytes: int) -> list[bytes]:
+    return [pack_key(at) for at in range(0, size_bytes, PAGE_BYTES)]

@@ -1,4 +1,12 @@
-"""gRPC on the simulated network: channels, servers, connections and calls."""
+"""gRPC on the simulated network: channels, servers, connections and calls.
+
+The generated stub calls a `SimulatedChannel`, and a `SimulatedServer` runs the generated handlers
+behind an interceptor. A call has two ends: the caller's `Call`, and the handler's `Context`. All
+calls of a channel share one `Connection`.
+
+The classes have only the methods of `grpc.aio` that raftify uses. A test compares their behaviour
+with that of grpcio. There is no TLS.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +34,12 @@ from raftify.transport.connection.rpc_errors import ERROR_KEY
 from raftify.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES
 from raftify.wire.codec import decode_error
 
-# ==================================================================================================
-"""The channel and the server of gRPC on the simulated network.
-
-Both classes have only the methods of `grpc.aio` that raftify uses. The generated stub calls the
-channel, and the server runs the generated handlers behind an interceptor. There is no TLS.
-"""
+#: The unread bytes of one direction above which a write waits. It is the default of HTTP/2.
+_WINDOW_BYTES: Final = 64 << 10
+_Metadata = tuple[tuple[str, Any], ...]
+#: Minimum and maximum seconds until an end gives up a stalled connection. gRPC waits longer, but
+#: then few faults of a run would break a connection.
+_GIVE_UP_SECONDS: Final = (1.0, 2.0)
 
 
 class SimulatedChannel:
@@ -169,22 +177,7 @@ class SimulatedServer:
         context.end(StatusCode.OK, response=response)
 
 
-# ==================================================================================================
-"""One call of gRPC on a simulated connection: the caller's `Call`, and the handler's `Context`.
-
-Both classes have only the methods of `grpc.aio` that raftify uses. A test compares their behaviour
-with that of grpcio.
-
-Each direction of a call has a window, as in HTTP/2. For example, node 3 is frozen, and its leader
-writes appends to it. When the window is full of unread bytes, the next write waits. The queue of
-the leader's `PeerStream` then fills, as it does in production.
-"""
-
-
-#: The unread bytes of one direction above which a write waits. It is the default of HTTP/2.
-_WINDOW_BYTES: Final = 64 << 10
-
-_Metadata = tuple[tuple[str, Any], ...]
+# -- calls -----------------------------------------------------------------------------------
 
 
 class Method(NamedTuple):
@@ -220,6 +213,10 @@ class _Messages:
     """The messages of one direction, from their write until they are read.
 
     As in gRPC, only one read and one write can wait at a time.
+
+    Each direction of a call has a window, as in HTTP/2. For example, node 3 is frozen, and its
+    leader writes appends to it. When the window is full of unread bytes, the next write waits. The
+    queue of the leader's `PeerStream` then fills, as it does in production.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -493,36 +490,24 @@ class Context:
         return self._is_cancelled
 
 
-# ==================================================================================================
-"""One connection of gRPC over the simulated network. All calls of a channel share it.
-
-The packets of each direction arrive once and in order, as with TCP. A cut link stalls its
-direction. If the cut ends soon, the waiting packets arrive late. Otherwise, or after a packet was
-lost at random, each end gives up after its own timeout. The end of a process closes its
-connections, which the other end learns from a last packet.
-
-Example: node 2 forwards two proposals to its leader, node 1. The link is cut before the results
-arrive. A second or two later, node 2 gives up the connection. Its calls end with UNAVAILABLE, and
-`ProposalStream` fails both proposals with OutcomeUnknown.
-
-There are no keepalive pings. So a connection without traffic survives a cut link, and a connection
-to a frozen process stays open. The calls on it end by their deadlines.
-"""
-
-
-#: Minimum and maximum seconds until an end gives up a stalled connection. gRPC waits longer, but
-#: then few faults of a run would break a connection.
-_GIVE_UP_SECONDS: Final = (1.0, 2.0)
-
-
-class _Packet(NamedTuple):
-    number: int
-    data: bytes
-    arrive: Callable[[], None]
+# -- connections -----------------------------------------------------------------------------
 
 
 class Connection:
-    """An established connection from the process or the client `source` to `port`."""
+    """An established connection from the process or the client `source` to `port`.
+
+    The packets of each direction arrive once and in order, as with TCP. A cut link stalls its
+    direction. If the cut ends soon, the waiting packets arrive late. Otherwise, or after a packet
+    was lost at random, each end gives up after its own timeout. The end of a process closes its
+    connections, which the other end learns from a last packet.
+
+    Example: node 2 forwards two proposals to its leader, node 1. The link is cut before the results
+    arrive. A second or two later, node 2 gives up the connection. Its calls end with UNAVAILABLE,
+    and `ProposalStream` fails both proposals with OutcomeUnknown.
+
+    There are no keepalive pings. So a connection without traffic survives a cut link, and a
+    connection to a frozen process stays open. The calls on it end by their deadlines.
+    """
 
     def __init__(self, network: SimulatedNetwork, source: Host, port: Port) -> None:
         self.port = port
@@ -533,6 +518,12 @@ class Connection:
         self.caller.on_closed[lambda: source.on_exit.pop(self.caller.close)] = None
         key = network.add_close_callback(port, self.server.close)
         self.server.on_closed[lambda: port.on_close.pop(key, None)] = None
+
+
+class _Packet(NamedTuple):
+    number: int
+    data: bytes
+    arrive: Callable[[], None]
 
 
 class End:

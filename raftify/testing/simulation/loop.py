@@ -1,9 +1,9 @@
 """An event loop in virtual time, whose callbacks belong to simulated processes.
 
-If no callback is ready, the time jumps to the next timer. A process can be killed between any two
-of its callbacks, that is at every `await`. None of its code runs afterwards, not even `finally` and
-`except` blocks, as after `kill -9`. A process can also be frozen, as by SIGSTOP, and its clock can
-run fast, run slow, or jump.
+If no callback is ready, the time jumps to the next timer. A `Process` is a group of callbacks that
+share a clock. It can be killed between any two of its callbacks, that is at every `await`. None of
+its code runs afterwards, not even `finally` and `except` blocks, as after `kill -9`. A process can
+also be frozen, as by SIGSTOP, and its clock can run fast, run slow, or jump.
 
 The order of callbacks is deterministic: it does not depend on real time, hash values or memory
 addresses.
@@ -41,6 +41,13 @@ _STEPS_PER_YOUNG_GC = 1 << 16
 _STEPS_PER_FULL_GC = 1 << 20
 #: The context of code that belongs to no process.
 _NO_PROCESS: Context = Context()
+
+#: The process of the running code; None for the test itself. Tasks and callbacks inherit it.
+CURRENT: ContextVar[Process | None] = ContextVar("raftify_simulated_process", default=None)
+#: True in code that runs in a process on behalf of a call from the test. Tasks inherit it.
+IN_CALL: ContextVar[bool] = ContextVar("raftify_simulated_call", default=False)
+#: How often a coroutine is closed again that awaits in a `finally` block.
+_MAX_CLOSE_ATTEMPTS = 100
 
 
 class Deadlock(RuntimeError):
@@ -413,6 +420,80 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             super().call_exception_handler(context)
 
 
+class Process:
+    """A group of callbacks that are frozen and killed together.
+
+    Only `SimulatedLoop` creates processes and changes their state.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.alive = True
+        self.frozen = False
+        #: Number of callbacks that still run before `on_crash` is called; None for no crash.
+        self.callbacks_until_crash: int | None = None
+        self.on_crash: Callable[[], None] | None = None
+        #: Callbacks that became ready while the process was frozen.
+        self.held_callbacks: deque[asyncio.Handle] = deque()
+        #: True if the loop must check the state of the process before each of its callbacks: it is
+        #: dead or frozen, or a crash is scheduled. Keeps the common case fast.
+        self.needs_check = False
+        self.rate = 1.0
+        self._offset = 0.0
+        self._min_local_time = float("-inf")
+        self.has_own_clock = False
+        self.context: Context = copy_context()
+        self.context.run(CURRENT.set, self)
+
+    def __repr__(self) -> str:
+        state = "dead" if not self.alive else "frozen" if self.frozen else "running"
+        return f"<process {self.name}, {state}>"
+
+    def run(self, function: Callable[..., T], *args: Any) -> T:
+        """Call `function` immediately. Tasks and timers that it creates belong to this process."""
+        return self.context.copy().run(function, *args)
+
+    def cancel_crash(self) -> None:
+        """Cancel a crash that `SimulatedLoop.crash_after` has scheduled."""
+        self.callbacks_until_crash = self.on_crash = None
+        self.update_needs_check()
+
+    def update_needs_check(self) -> None:
+        """Update `needs_check` after a change of the state."""
+        self.needs_check = not self.alive or self.frozen or self.callbacks_until_crash is not None
+
+    # -- clock ------------------------------------------------------------------------------
+
+    def local_time(self, now: float) -> float:
+        """Return the time on the clock of this process at the virtual time `now`."""
+        if not self.has_own_clock:
+            return now
+        return max(self._offset + self.rate * now, self._min_local_time)
+
+    def virtual_time(self, local: float) -> float:
+        """Return the virtual time at which the clock of this process shows `local`."""
+        if not self.has_own_clock:
+            return local
+        return (local - self._offset) / self.rate
+
+    def advance_clock_to(self, local: float) -> None:
+        """Make the clock show at least `local`.
+
+        Called when a timer for `local` fires: because of rounding, the clock could otherwise show
+        an earlier time than the timer's deadline.
+        """
+        if self.has_own_clock and local > self._min_local_time:
+            self._min_local_time = local
+
+    def set_clock(self, now: float, *, rate: float, jump: float) -> None:
+        """Move the clock by `jump` seconds. From now on, it advances `rate` seconds per second."""
+        local = self.local_time(now) + jump
+        self.rate = rate
+        self._offset = local - rate * now
+        self._min_local_time = float("-inf")
+        self.has_own_clock = True
+
+
 class SimulatedHandle(asyncio.Handle):
     """A callback that is ready to run. `process` is the process that it belongs to."""
 
@@ -528,94 +609,6 @@ def deterministic_gc() -> Iterator[Callable[[int], None]]:
     finally:
         if was_enabled:
             gc.enable()
-
-
-# ==================================================================================================
-"""A simulated operating-system process: a group of event-loop callbacks that share a clock."""
-
-
-#: The process of the running code; None for the test itself. Tasks and callbacks inherit it.
-CURRENT: ContextVar[Process | None] = ContextVar("raftify_simulated_process", default=None)
-
-#: True in code that runs in a process on behalf of a call from the test. Tasks inherit it.
-IN_CALL: ContextVar[bool] = ContextVar("raftify_simulated_call", default=False)
-
-#: How often a coroutine is closed again that awaits in a `finally` block.
-_MAX_CLOSE_ATTEMPTS = 100
-
-
-class Process:
-    """A group of callbacks that are frozen and killed together.
-
-    Only `SimulatedLoop` creates processes and changes their state.
-    """
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.alive = True
-        self.frozen = False
-        #: Number of callbacks that still run before `on_crash` is called; None for no crash.
-        self.callbacks_until_crash: int | None = None
-        self.on_crash: Callable[[], None] | None = None
-        #: Callbacks that became ready while the process was frozen.
-        self.held_callbacks: deque[asyncio.Handle] = deque()
-        #: True if the loop must check the state of the process before each of its callbacks: it is
-        #: dead or frozen, or a crash is scheduled. Keeps the common case fast.
-        self.needs_check = False
-        self.rate = 1.0
-        self._offset = 0.0
-        self._min_local_time = float("-inf")
-        self.has_own_clock = False
-        self.context: Context = copy_context()
-        self.context.run(CURRENT.set, self)
-
-    def __repr__(self) -> str:
-        state = "dead" if not self.alive else "frozen" if self.frozen else "running"
-        return f"<process {self.name}, {state}>"
-
-    def run(self, function: Callable[..., T], *args: Any) -> T:
-        """Call `function` immediately. Tasks and timers that it creates belong to this process."""
-        return self.context.copy().run(function, *args)
-
-    def cancel_crash(self) -> None:
-        """Cancel a crash that `SimulatedLoop.crash_after` has scheduled."""
-        self.callbacks_until_crash = self.on_crash = None
-        self.update_needs_check()
-
-    def update_needs_check(self) -> None:
-        """Update `needs_check` after a change of the state."""
-        self.needs_check = not self.alive or self.frozen or self.callbacks_until_crash is not None
-
-    # -- clock ------------------------------------------------------------------------------
-
-    def local_time(self, now: float) -> float:
-        """Return the time on the clock of this process at the virtual time `now`."""
-        if not self.has_own_clock:
-            return now
-        return max(self._offset + self.rate * now, self._min_local_time)
-
-    def virtual_time(self, local: float) -> float:
-        """Return the virtual time at which the clock of this process shows `local`."""
-        if not self.has_own_clock:
-            return local
-        return (local - self._offset) / self.rate
-
-    def advance_clock_to(self, local: float) -> None:
-        """Make the clock show at least `local`.
-
-        Called when a timer for `local` fires: because of rounding, the clock could otherwise show
-        an earlier time than the timer's deadline.
-        """
-        if self.has_own_clock and local > self._min_local_time:
-            self._min_local_time = local
-
-    def set_clock(self, now: float, *, rate: float, jump: float) -> None:
-        """Move the clock by `jump` seconds. From now on, it advances `rate` seconds per second."""
-        local = self.local_time(now) + jump
-        self.rate = rate
-        self._offset = local - rate * now
-        self._min_local_time = float("-inf")
-        self.has_own_clock = True
 
 
 def close_leftover_coroutines(loop: asyncio.AbstractEventLoop) -> None:

@@ -1,7 +1,12 @@
-"""Observers of a simulation: the interface, the data that they can read, and their dispatcher.
+"""Observes a simulation: the interface of its observers, and the trace of its events.
 
-Invariants, traces and statistics are observers. An observer must only read: if it changed a node,
-or used the random numbers of the simulation, it would change the run that it observes.
+`ObserverDispatch` reports the events of the nodes to each `Observer` and to the `Trace`. Invariants
+and statistics are observers. An observer must only read: if it changed a node, or used the random
+numbers of the simulation, it would change the run that it observes.
+
+A trace has a digest, a text and a sequence diagram. In its events, all times are virtual, in
+seconds. `node`, `source` and `target` are names of machines. `content` is a fingerprint of the
+bytes that belong to the event, so that two traces can be compared.
 """
 
 from __future__ import annotations
@@ -17,6 +22,26 @@ from raftify.settings.peers import Membership
 from raftify.testing.simulation.loop import SimulatedLoop
 from raftify.transport.incoming.admission import MESSAGES
 from raftify.wire import raft_service_pb2 as pb
+
+#: `describe_result` shows only so many bytes of a value, followed by a hash of the whole value.
+_MAX_BYTES: Final = 24
+_MAX_ITEMS: Final = 4
+_TYPE_NAMES: Final[dict[int, str]] = {kind: kind.name for kind in MessageType}
+#: Events are hashed only when there are so many, because most runs never need their digest.
+_MAX_UNHASHED_EVENTS: Final = 50_000
+#: `sequence_diagram` draws only the last events: browsers are slow with larger pages.
+_MAX_DRAWN_EVENTS = 4000
+_LANE = 190
+_ROW = 17
+_LEFT = 110
+_TOP = 40
+_STYLE = """
+text { font: 11px monospace; fill: #222 } .time { fill: #888 } .lane { stroke: #ddd }
+.sent { stroke: #3465a4; fill: none } .lost { stroke: #cc0000; stroke-dasharray: 4 3; fill: none }
+.dead { stroke: #cc0000; stroke-width: 2 } .what { fill: #3465a4 } .fault { fill: #cc0000 }
+.failed { fill: #cc0000; font-weight: bold } .disk { fill: #888 } .call { fill: #6a1b9a }
+.leader { fill: #2e7d32; font-weight: bold }
+"""
 
 
 class InvariantFailure(AssertionError):
@@ -258,35 +283,7 @@ class ObserverDispatch:
                 self.loop.fail(error)
 
 
-# ==================================================================================================
-"""The event trace of a simulation: event types, digest, text, and sequence diagram.
-
-All times are virtual, in seconds. `node`, `source` and `target` are names of machines. `content` is
-a fingerprint of the bytes that belong to the event, so that two traces can be compared.
-"""
-
-
-#: `describe_result` shows only so many bytes of a value, followed by a hash of the whole value.
-_MAX_BYTES: Final = 24
-_MAX_ITEMS: Final = 4
-_TYPE_NAMES: Final[dict[int, str]] = {kind: kind.name for kind in MessageType}
-#: Events are hashed only when there are so many, because most runs never need their digest.
-_MAX_UNHASHED_EVENTS: Final = 50_000
-
-#: `sequence_diagram` draws only the last events: browsers are slow with larger pages.
-_MAX_DRAWN_EVENTS = 4000
-_LANE = 190
-_ROW = 17
-_LEFT = 110
-_TOP = 40
-
-_STYLE = """
-text { font: 11px monospace; fill: #222 } .time { fill: #888 } .lane { stroke: #ddd }
-.sent { stroke: #3465a4; fill: none } .lost { stroke: #cc0000; stroke-dasharray: 4 3; fill: none }
-.dead { stroke: #cc0000; stroke-width: 2 } .what { fill: #3465a4 } .fault { fill: #cc0000 }
-.failed { fill: #cc0000; font-weight: bold } .disk { fill: #888 } .call { fill: #6a1b9a }
-.leader { fill: #2e7d32; font-weight: bold }
-"""
+# -- the trace -------------------------------------------------------------------------------
 
 
 class Started(NamedTuple):
@@ -614,6 +611,9 @@ def content_of(value: Any) -> bytes:
     if isinstance(value, list | tuple):
         return fingerprint(*(content_of(item) for item in value)).encode()
     return describe_result(value).encode()
+
+
+# -- the sequence diagram --------------------------------------------------------------------
 
 
 def sequence_diagram(events: Iterable[Event], title: str = "") -> str:

@@ -1,6 +1,7 @@
-"""Storage tests for entries, compaction, initialization and concurrent reads.
+"""Storage tests for entries, compaction, initialization, concurrent reads and a `KeyValueStore`.
 
-`Cases` is the base class of all test classes of the suite.
+`Cases` is the base class of all test classes of the storage suites. They all write and compare the
+data of the first functions below.
 """
 
 from __future__ import annotations
@@ -41,16 +42,15 @@ from raftify.storage import KeyValueStorage, KeyValueStore, StableStorage, Store
 from raftify.wire.codec import encode_entry
 from raftify.wire.records import SnapshotDescriptor
 
-# ==================================================================================================
-"""The data that the storage tests write and compare.
-
-This module does not import pytest, so that the child processes of tests start faster.
-"""
+# -- the data of all storage tests -----------------------------------------------------------
 
 
 #: The identity and membership with which most tests initialize the store.
 IDENTITY = StoreIdentity("stores", 1, "store_id-1")
 MEMBERS = Membership.of({i: Peer(i, f"127.0.0.1:600{i}") for i in (1, 2, 3)}, index=1)
+
+#: In bytewise order. A comparison as text, as signed bytes or by length gives another order.
+_KEYS: Final = (b"A", b"a", b"a\0", b"a\0\xff", b"a ", b"a\x7f", b"a\x80", b"b", b"\xff")
 
 
 def make_entries(low: int, high: int, term: int = 1, size: int = 20) -> list[Entry]:
@@ -148,8 +148,7 @@ def describe(storage: StableStorage) -> object:
     )
 
 
-# ==================================================================================================
-"""Storage tests for entries, compaction, initialization and concurrent reads."""
+# -- the tests -------------------------------------------------------------------------------
 
 
 class StorageLocation:
@@ -509,16 +508,11 @@ def _check_one_read(storage: StableStorage) -> None:
     )
 
 
-# ==================================================================================================
-"""Tests of the four methods of a `KeyValueStore`. They name a mistake more clearly than a log."""
-
-
-#: In bytewise order. A comparison as text, as signed bytes or by length gives another order.
-_KEYS: Final = (b"A", b"a", b"a\0", b"a\0\xff", b"a ", b"a\x7f", b"a\x80", b"b", b"\xff")
-
-
 class StoreCases(Cases):
-    """Calls the store directly, and opens the log in it for the other tests."""
+    """Calls the store directly, and opens the log in it for the other tests.
+
+    The tests of its four methods name a mistake more clearly than a test of the log.
+    """
 
     #: A subclass of `KeyValueStore`. Its constructor takes a directory.
     backend: ClassVar[type]

@@ -35,9 +35,6 @@ from raftify.testing.suites.log_cases import (
 )
 from raftify.wire.records import SnapshotDescriptor
 
-# ==================================================================================================
-"""Storage tests for snapshots: those of the own state machine, and received ones."""
-
 
 class LocalSnapshotCases(Cases):
     """Tests of `create_snapshot_sink`, `save_snapshot`, `snapshot` and `open_snapshot`."""
@@ -235,8 +232,7 @@ class ReceivedSnapshotCases(Cases):
             storage.write(WriteBatch(snapshot=make_snapshot(storage, 12, term=2)))
 
 
-# ==================================================================================================
-"""Storage tests for durability: after the store is reopened, and after its process was killed."""
+# -- durability ------------------------------------------------------------------------------
 
 
 class ReopeningCases(Cases):
