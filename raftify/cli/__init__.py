@@ -1,7 +1,7 @@
 """The command line tool `raftify-cli`.
 
 main.py             the program, and its exit codes
-options.py          adds a command; the shared arguments, their defaults, and the connections
+options.py          adds a command; the shared arguments and their defaults; `completion`
 output.py           tables, JSON lines, progress reports, and the log
 format.py           converts entries and snapshots to text
 
@@ -17,5 +17,4 @@ repair.py           the checks before a new cluster is created, and `set-aside`
 recover.py          `recover`
 
 certs.py            `secret` and `certs`
-completion.py       `completion`
 """

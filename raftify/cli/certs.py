@@ -12,17 +12,12 @@ import argparse
 import os
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command, add_group, add_secret_file, secret_option
 from raftify.cli.output import print_result
 from raftify.errors import ConfigError
 from raftify.settings.config import secrets_of_environment
 from raftify.settings.tls import ROLE_DOMAINS, Secret, generate_secret
-
-if TYPE_CHECKING:
-    from raftify.transport.connection.authority import Authority
 
 
 def add_secret(commands: Commands) -> None:
@@ -42,7 +37,7 @@ def add_secret(commands: Commands) -> None:
     )
 
 
-def _secret(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+def _secret(arguments: argparse.Namespace) -> None:
     secret = str(generate_secret())
     path = arguments.output
     if path is None:
@@ -86,54 +81,48 @@ def add_certs(commands: Commands) -> None:
         )
 
 
-def _authority() -> type[Authority]:
-    """Return the class `Authority`. It is imported late, because `cryptography` loads slowly."""
-    from raftify.transport.connection.authority import Authority  # noqa: PLC0415 - loads cryptography
+def _init(arguments: argparse.Namespace) -> None:
+    from raftify.transport.connection import authority  # noqa: PLC0415 - loads cryptography
 
-    return Authority
-
-
-def _init(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    _authority().create(arguments.dir)
+    authority.Authority.create(arguments.dir)
     text = f"created an authority in {arguments.dir}; keep this directory secret"
     print_result({"directory": str(arguments.dir)}, text, raw=arguments.raw)
 
 
 def _default_secrets(directory: Path) -> tuple[Secret, ...] | None:
     """Return the secrets of the environment, unless `directory` has an authority."""
-    from raftify.transport.connection.authority import has_authority  # noqa: PLC0415 - loads cryptography
+    from raftify.transport.connection import authority  # noqa: PLC0415 - loads cryptography
 
-    return None if has_authority(directory) else secrets_of_environment()
+    return None if authority.has_authority(directory) else secrets_of_environment()
 
 
-def _issue(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+def _issue(arguments: argparse.Namespace) -> None:
     """Issue a certificate for each name, signed by the authority in `--dir` or by the secret."""
-    from raftify.transport.connection.authority import has_authority, issue_from_secret  # noqa: PLC0415 - loads cryptography
+    from raftify.transport.connection import authority  # noqa: PLC0415 - loads cryptography
 
     directory, role = arguments.dir, arguments.role
     secrets = secret_option(arguments) or _default_secrets(directory)
-    if secrets and has_authority(directory):
+    if secrets and authority.has_authority(directory):
         raise ConfigError(f"{directory} has an authority: omit --secret-file, or use another --dir")
-    issue = (
-        partial(issue_from_secret, secrets, directory) if secrets else _authority()(directory).issue
-    )
+    from_secret = partial(authority.issue_from_secret, secrets or (), directory)
+    issue = from_secret if secrets else authority.Authority(directory).issue
     for name in arguments.names:
         path = issue(name, role, days=arguments.days, hosts=arguments.host)
         text = f"created {path}: role {role}, valid for {arguments.days} days"
         print_result({"name": name, "role": role, "directory": str(path)}, text, raw=arguments.raw)
 
 
-def _revoke(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    from raftify.transport.connection.authority import is_from_secret  # noqa: PLC0415 - loads cryptography
+def _revoke(arguments: argparse.Namespace) -> None:
+    from raftify.transport.connection import authority  # noqa: PLC0415 - loads cryptography
 
     issued = [arguments.dir / name for name in arguments.names]
-    if any(map(is_from_secret, issued)) or _default_secrets(arguments.dir):
+    if any(map(authority.is_from_secret, issued)) or _default_secrets(arguments.dir):
         raise ConfigError(
             "a certificate from a secret cannot be revoked, because the nodes have no revocation "
             "list: change the secret; see docs/operations/security.md"
         )
-    authority = _authority()(arguments.dir)
+    signer = authority.Authority(arguments.dir)
     for name in arguments.names:
-        path = authority.revoke(name)
+        path = signer.revoke(name)
         text = f"revoked {name} in {arguments.dir}/*/crl.pem; copy {path} to all nodes and clients"
         print_result({"name": name, "crl": str(path)}, text, raw=arguments.raw)

@@ -49,7 +49,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftify.cli.format import Decoders
 from raftify.cli.options import (
     Commands,
     add_address,
@@ -537,7 +536,7 @@ def _last_term(report: NodeReport) -> int:
     return report.term if report.last_term is None else report.last_term
 
 
-def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+def _survivor(arguments: argparse.Namespace) -> None:
     """Print the machine with the newest log. Raise Rejected unless `recover` is safe there."""
     logs = _read_logs(arguments.logs)
     best = _newest(logs)
@@ -569,7 +568,7 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     print_result(values, best, raw=arguments.raw)
 
 
-def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+def _check_restore(arguments: argparse.Namespace) -> None:
     """Check that a restore discards no data, and print the value for `--after-term`."""
     check_backup_argument(arguments.path)
     logs = _read_logs(arguments.logs)
@@ -712,7 +711,7 @@ def add_set_aside(commands: Commands) -> None:
     )
 
 
-def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+def _set_aside(arguments: argparse.Namespace) -> None:
     """Rename the data directory of a stopped node.
 
     A node that must start without its data needs an empty directory, but the old data can be the
