@@ -13,7 +13,7 @@ still knows the members when the given addresses no longer answer.
 
 The console has no login, and any web site in the operator's browser can send requests to it.
 Example: the site evil.example lets its name resolve to 127.0.0.1 (DNS rebinding), and opens the
-WebSocket. `_caller_check` refuses this, because the header `Host` is not an IP address, `localhost`
+WebSocket. `_check_caller` refuses this, because the header `Host` is not an IP address, `localhost`
 or an allowed name. It also refuses an `Origin` that differs from `Host`.
 
 Invariants:
@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
@@ -43,7 +43,7 @@ from raftify.api.watch import NodeMonitor
 from raftify.errors import ConfigError
 from raftify.errors.arguments import require_extra
 from raftify.monitoring import ANSWER_TIMEOUT
-from raftify.monitoring.observations import ClusterStatus, is_past_fault
+from raftify.monitoring.observations import ClusterStatus, time_label
 from raftify.monitoring.poller import ClusterPoller
 from raftify.settings.config import Config
 from raftify.settings.peers import Address
@@ -101,7 +101,7 @@ def add_console(
     poller = ClusterPoller(
         addresses, config, timeout=timeout, cluster_id=cluster_id, network=network
     )
-    console = _Console(poller, _caller_check([*allowed_hosts, *map(_host_of, addresses)]))
+    console = _Console(poller, [*allowed_hosts, *map(_host_of, addresses)])
     app.add_routes([web.get(path, console.file) for path in _FILES])
     app.add_routes([web.get("/live", console.live)])
     app.on_startup.append(console.start)
@@ -119,16 +119,27 @@ async def serve_console(
         yield
 
 
-def _caller_check(allowed_hosts: Collection[str]) -> Callable[[web.Request], None]:
-    """Return a function that rejects the requests of other web sites in an operator's browser."""
-    hosts = {host.lower().rstrip(".") for host in ("localhost", *allowed_hosts)}
+class _Console:
+    """Shares one poller and one encoded message among all pages."""
 
-    def check(request: web.Request) -> None:
+    def __init__(self, poller: ClusterPoller, allowed_hosts: Collection[str]) -> None:
+        self._poller = poller
+        self._hosts = {host.lower().rstrip(".") for host in ("localhost", *allowed_hosts)}
+        static = files(__package__) / "static"
+        self._files = {p: ((static / n).read_bytes(), kind) for p, (n, kind) in _FILES.items()}
+        #: The event is set when there is a new message. A slow page skips messages.
+        self._pages: dict[web.WebSocketResponse, asyncio.Event] = {}
+        self._message = ""
+        self._page_opened = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def _check_caller(self, request: web.Request) -> None:
+        """Reject the requests of other web sites in an operator's browser."""
         # Browsers always send the header. The health checks of some load balancers do not.
         authority = request.headers.get("Host", "localhost").lower()
         try:
             # Each IP address is allowed, because DNS rebinding needs a name.
-            if (host := _host_of(authority)).rstrip(".") not in hosts:
+            if (host := _host_of(authority)).rstrip(".") not in self._hosts:
                 ipaddress.ip_address(host)
         except ValueError:
             raise web.HTTPForbidden(
@@ -139,31 +150,14 @@ def _caller_check(allowed_hosts: Collection[str]) -> Callable[[web.Request], Non
         if origin is not None and origin.partition("://")[2].lower() != authority:
             raise web.HTTPForbidden(text="Origin differs from Host: a proxy must pass both")
 
-    return check
-
-
-class _Console:
-    """Shares one poller and one encoded message among all pages."""
-
-    def __init__(self, poller: ClusterPoller, check: Callable[[web.Request], None]) -> None:
-        self._poller = poller
-        self._check = check
-        static = files(__package__) / "static"
-        self._files = {p: ((static / n).read_bytes(), kind) for p, (n, kind) in _FILES.items()}
-        #: The event is set when there is a new message. A slow page skips messages.
-        self._pages: dict[web.WebSocketResponse, asyncio.Event] = {}
-        self._message = ""
-        self._page_opened = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
-
     async def file(self, request: web.Request) -> web.Response:
-        self._check(request)
+        self._check_caller(request)
         body, kind = self._files["/" + request.path.rpartition("/")[2]]
         return web.Response(body=body, content_type=kind, charset="utf-8", headers=_HEADERS)
 
     async def live(self, request: web.Request) -> web.WebSocketResponse:
         """Serve the WebSocket of one page until it is closed."""
-        self._check(request)
+        self._check_caller(request)
         if len(self._pages) >= _MAX_PAGES:
             raise web.HTTPServiceUnavailable(text=f"{_MAX_PAGES} pages are open: close one")
         page = web.WebSocketResponse(
@@ -229,9 +223,8 @@ async def _message_of(poller: ClusterPoller) -> str:
     message = {
         "time": asyncio.get_running_loop().time(),
         "status": status,
-        # For each problem: the words before its time.
-        "time_labels": ["last at" if is_past_fault(each) else "since" for each in status.problems],
-        "lines": [line._asdict() for line in status.further_lines()],
+        "time_labels": [*map(time_label, status.problems)],
+        "lines": [{"label": label, "text": text} for label, text in status.further_lines()],
         "events": observed.events(),
         "sample": leader
         and {

@@ -22,7 +22,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -61,7 +61,7 @@ _STALLED_JOIN_SECONDS: Final = 10.0
 _REDUNDANT_VOTERS: Final = 3
 _JUST_STARTED: Final = "it has just started or resumed, so check again in a few seconds"
 #: The degradations of a member. Each can cause the following ones.
-_KINDS: Final = (
+MEMBER_DEGRADATIONS: Final = (
     ProblemKind.EVENT_LOOP,
     ProblemKind.DISK,
     ProblemKind.STATE_MACHINE,
@@ -96,14 +96,14 @@ def derive_status(
     reports = observed.reports()
     leader = observed.leader()
     peers = sorted(observed.membership.peers.items())
-    members = [_member(observed, i, peer, reports, leader) for i, peer in peers]
+    members = [_member(observed, i, peer) for i, peer in peers]
     max_contact = _max_regular_contact(observed, now)
     for row in members:
         if (row.error or not leader) and (row.last_contact_seconds or 0) > max_contact:
             row.last_contact_seconds = None
     links = find_links(reports)
     found = find_symptoms(observed, members, links, now, expected_voters)
-    problems = with_causes(found, reports, links, observed.membership, observed.leader_id())
+    problems = with_causes([*found], observed, links)
     problems = (starts or ProblemStarts()).with_ages(problems, now)
     return ClusterStatus(
         healthy=all(problem.is_warning for problem in problems),
@@ -119,14 +119,9 @@ def derive_status(
     )
 
 
-def _member(
-    observed: Observations,
-    node_id: int,
-    peer: Peer,
-    reports: dict[int, NodeReport],
-    leader: NodeReport | None,
-) -> MemberStatus:
+def _member(observed: Observations, node_id: int, peer: Peer) -> MemberStatus:
     """Return the row of one member."""
+    reports, leader = observed.reports(), observed.leader()
     row = MemberStatus(node_id, short_line(peer.address), short_line(peer.name))
     report = reports.get(node_id)
     witnesses = [leader] if leader and report else reports.values()
@@ -629,14 +624,8 @@ def _waiting(report: NodeReport) -> str:
 # -- causes ----------------------------------------------------------------------------------
 
 
-def with_causes(
-    problems: Iterable[Problem],
-    reports: Mapping[int, NodeReport],
-    links: Links,
-    known: Membership,
-    leader_id: int,
-) -> list[Problem]:
-    """Add the degradations that `reports` name, and remove the problems that these explain.
+def with_causes(problems: list[Problem], observed: Observations, links: Links) -> list[Problem]:
+    """Add the degradations that the reports name, and remove the problems that these explain.
 
     The members know the causes, because they compare their disks, event loops, state machines and
     networks. A *degradation* says that one of these is much slower than on another member
@@ -658,7 +647,8 @@ def with_causes(
       explain why a member lags or does not answer. So these problems remain.
     - A missing leader is the first problem of the result, and the warnings are the last ones.
     """
-    problems = _with_last_failure(list(problems), known)
+    reports, known, leader_id = observed.reports(), observed.membership, observed.leader_id()
+    problems = _with_last_failure(problems, known)
     views = _merged_views(reports, known)
     causes = _causes_of_members(views, problems)
     serious = {i: cause.kind for i, cause in causes.items() if not cause.is_warning}
@@ -726,7 +716,7 @@ def _merged_views(reports: Mapping[int, NodeReport], known: Membership) -> _View
 def _causes_of_members(views: _Views, problems: list[Problem]) -> dict[int | None, Problem]:
     """Return the one degradation of each member that can cause its other degradations."""
     causes: dict[int | None, Problem] = {}
-    for kind in _KINDS:
+    for kind in MEMBER_DEGRADATIONS:
         causes = {i: problem for (i, each), problem in views.items() if each is kind} | causes
     for problem in problems:
         # Only the member knows why its state machine waits, for example for disk space.

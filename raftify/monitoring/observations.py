@@ -33,7 +33,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations
 from statistics import median_low
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftify.core.types import Role
 from raftify.errors import PeerRejected, PeerUnreachable, PermissionDenied, RaftifyError
@@ -454,14 +454,14 @@ class ClusterStatus:
         peers = {m.node_id: Peer(m.node_id, m.address, name=m.name) for m in self.members}
         return label_of(Membership(peers=peers), node_id or 0)
 
-    def further_lines(self) -> list[StatusLine]:
-        """Return the lines between the problems and the members."""
-        lines = [StatusLine("join", text) for text in self.joins]
+    def further_lines(self) -> list[tuple[str, str]]:
+        """Return the label and the text of each line between the problems and the members."""
+        lines = [("join", text) for text in self.joins]
         if self.cluster_version is not None:
             text = f"the cluster is at version {self.cluster_version}"
             if self.has_one_release():
                 text += f", and each member has {self.members[0].release()}"
-            lines.append(StatusLine("release", text))
+            lines.append(("release", text))
         return lines
 
     def has_one_release(self) -> bool:
@@ -510,13 +510,11 @@ class MemberStatus:
         return "/".join(str(part) for part in parts if part) or None
 
 
-class StatusLine(NamedTuple):
-    """A further line of the status, such as "label: text"."""
-
-    label: str
-    text: str
-
-
 def is_past_fault(problem: Problem) -> bool:
     """Return True if the age of `problem` is that of its last occurrence, and not of its start."""
     return problem.kind in _PAST_FAULTS and problem.is_warning and not problem.is_degradation
+
+
+def time_label(problem: Problem) -> str:
+    """Return the words before the time of `problem`."""
+    return "last at" if is_past_fault(problem) else "since"
