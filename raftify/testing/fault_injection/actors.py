@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -28,7 +29,7 @@ from raftify.testing.fault_injection.context import (
     error_name,
     sleep_until_end,
 )
-from raftify.testing.history.history import Call, History, Operation, Outcome
+from raftify.testing.history.history import Call, History, Outcome
 from raftify.testing.history.linearizability import (
     Verdict,
     applied_once,
@@ -263,7 +264,7 @@ class WorkloadClient(Actor):
             call.unknown()
             is_same_process = node.running and node.start_count == start_count
             is_late = cancel_after >= timeout
-            had_timing_fault = machine.timing_fault_until >= called or machine.has_timing_fault()
+            had_timing_fault = machine.timing_fault_until >= called
             if is_same_process and is_late and not had_timing_fault:
                 context.fail(f"{call.input} at {node} did not end {GRACE} s after its deadline")
         else:
@@ -413,7 +414,7 @@ def check_history(context: RunContext, node: SimulatedNode) -> list[Verdict]:
 
 def _check_applied(context: RunContext, applied: list[Hashable]) -> None:
     """Check that `applied` has all acknowledged writes once, and no rejected ones."""
-    by_number = History(_numbered(number, call.operation()) for number, call in context.writes)
+    by_number = History(replace(call.operation(), input=number) for number, call in context.writes)
     assert_no_anomalies(applied_once(applied))
     assert_no_anomalies(no_lost_writes(by_number, applied, lambda operation: operation.input))
     assert_no_anomalies(
@@ -422,12 +423,3 @@ def _check_applied(context: RunContext, applied: list[Hashable]) -> None:
     unknown = set(applied) - {operation.input for operation in by_number}
     if unknown:
         raise CheckFailed(f"applied, but never proposed: {sorted(map(str, unknown))}")
-
-
-def _numbered(number: int, operation: Operation) -> Operation:
-    """Return `operation` with its number as input."""
-    outcome = operation.outcome
-    returned = operation.returned
-    if returned is None and outcome is not Outcome.UNKNOWN:
-        raise CheckFailed(f"write {operation.input} has a result, but no end time")
-    return Operation(operation.client, number, None, operation.called, returned, outcome)

@@ -191,10 +191,6 @@ class MachineState:
     timing_faults: int = 0
     last_timing_fault_end: float = 0.0
 
-    def has_timing_fault(self) -> bool:
-        """Return True if the node is frozen or its clock is wrong."""
-        return self.timing_faults > 0
-
     def begin_timing_fault(self) -> None:
         """Record the start of a fault that delays responses."""
         self.timing_faults += 1

@@ -101,8 +101,7 @@ class RunReport:
     def line(self) -> str:
         """Return the result of the run in one line."""
         if self.error:
-            first = self.error.splitlines()[0] if self.error.splitlines() else self.error
-            return f"seed {self.seed}: FAILED: {first}"
+            return f"seed {self.seed}: FAILED: {self.error.splitlines()[0]}"
         return (
             f"seed {self.seed}: ok, {self.size} nodes, {self.seconds:.0f} s, "
             f"{self.operations['ok']} of {self.operations.total()} operations succeeded, "
@@ -358,7 +357,7 @@ async def _wait_for_recovery(context: RunContext) -> list[SimulatedNode]:
     except TimeoutError:
         raise CheckFailed(
             f"the cluster did not recover within {RECOVERY_TIMEOUT:g} s after the last fault: "
-            + "; ".join(_describe(node) for node in cluster.nodes.values())
+            + cluster.describe()
         ) from None
     leader = await cluster.leader()
     membership = leader.runtime.state.membership
@@ -420,13 +419,3 @@ def _cannot_learn_of_removal(node: SimulatedNode, membership: Membership) -> boo
         if known.peers[i].store_id or i in contacts
     ]
     return 2 * len(reachable) <= len(others)
-
-
-def _describe(node: SimulatedNode) -> str:
-    if not node.running:
-        return f"{node} ({node.failure!r})"
-    state = node.runtime.state
-    return (
-        f"{node}: {state.role.name} of term {state.term}, leader {state.leader_id}, applied "
-        f"{state.applied} of {state.committed}"
-    )

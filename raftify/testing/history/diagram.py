@@ -223,14 +223,13 @@ def _known_end(operation: Operation) -> float:
 
 
 def _horizontal_positions(
-    shown: Iterable[Operation], min_widths: dict[int, float]
+    shown: Sequence[Operation], min_widths: dict[int, float]
 ) -> tuple[dict[int, tuple[float, float]], float]:
     """Return the left and right edge of each bar, and the total width.
 
     Calls and returns are spaced evenly in the order of their times, and each bar is at least as
     wide as its label. The width of a bar is therefore not proportional to the duration.
     """
-    shown = list(shown)
     events = [(operation.called, 0, number) for number, operation in enumerate(shown)]
     events += [
         (operation.ends, 1, number)

@@ -24,7 +24,13 @@ from typing import Any
 
 from raftify.concurrency.tasks import monotonic
 from raftify.testing.errors import CheckFailed
-from raftify.testing.history.history import Operation, Outcome, check_hashable, validate_operations
+from raftify.testing.history.history import (
+    History,
+    Operation,
+    Outcome,
+    check_hashable,
+    validate_operations,
+)
 from raftify.testing.history.models import Constraints, Model, unconstrained
 from raftify.testing.history.search import (
     Budget,
@@ -43,12 +49,7 @@ _EXPLANATION_STEPS = 20_000
 #: Maximum number of operations that the explanation lists for each partial linearization.
 _MAX_LISTED = 8
 
-_APPLIED_ONCE = "applied once"
-_NO_LOST_WRITES = "no lost writes"
-_NO_FAILED_WRITES_APPLIED = "no failed writes applied"
-_MONOTONIC_READS = "monotonic reads"
 _NO_PHANTOM = "no phantom values"
-_READ_YOUR_WRITES = "read your writes"
 Key = Hashable
 Value = Any
 
@@ -244,7 +245,7 @@ def _split_by_partition(
     history: Iterable[Operation], model: Model[Any]
 ) -> dict[Hashable, list[Operation]]:
     partitions: dict[Hashable, list[Operation]] = {}
-    for operation in sorted(validate_operations(history), key=lambda item: item.called):
+    for operation in History(history):
         check_hashable(operation.input, operation)
         if operation.outcome is not Outcome.FAILED:
             partitions.setdefault(model.partition_of(operation.input), []).append(operation)
@@ -378,7 +379,8 @@ def _next_candidates(
 
 def format_result(model: Model[Any], operation: Operation, start: float) -> str:
     """Format an operation with its client, output and times. Times are in seconds since `start`."""
-    times = _format_times(operation, start)
+    returned = "" if operation.returned is None else f"{operation.returned - start:.6f}"
+    times = f"{operation.called - start:.6f} .. {returned}"
     return f"{operation.client}: {describe_operation(model, operation)} [{times}]"
 
 
@@ -399,11 +401,6 @@ def relative_to(start: float) -> str:
     )
 
 
-def _format_times(operation: Operation, start: float) -> str:
-    returned = "" if operation.returned is None else f"{operation.returned - start:.6f}"
-    return f"{operation.called - start:.6f} .. {returned}"
-
-
 # -- single guarantees -----------------------------------------------------------------------
 
 
@@ -419,7 +416,8 @@ def read_your_writes(history: Iterable[Operation]) -> list[Anomaly]:
     Raises:
         ValueError: a value is written to a key twice.
     """
-    operations, writes = index_history(history)
+    operations = History(history)
+    writes = Writes(operations)
     last_writes: dict[tuple[Hashable, Hashable], tuple[Operation, object]] = {}
     anomalies = []
     for operation in operations:
@@ -430,7 +428,7 @@ def read_your_writes(history: Iterable[Operation]) -> list[Anomaly]:
             if write and write.precedes(operation) and writes.is_older(key, value, write):
                 anomalies.append(
                     Anomaly(
-                        _READ_YOUR_WRITES,
+                        "read your writes",
                         f"client {operation.client!r} read {key!r} = {value!r} after it wrote "
                         f"{key!r} = {own_value!r}",
                         (write, operation),
@@ -455,7 +453,8 @@ def monotonic_reads(history: Iterable[Operation]) -> list[Anomaly]:
     Raises:
         ValueError: a value is written to a key twice.
     """
-    operations, writes = index_history(history)
+    operations = History(history)
+    writes = Writes(operations)
     last_reads: dict[tuple[Hashable, Hashable], Operation] = {}
     anomalies = []
     for operation in operations:
@@ -470,7 +469,7 @@ def monotonic_reads(history: Iterable[Operation]) -> list[Anomaly]:
             if write is not None and earlier_value != value and writes.is_older(key, value, write):
                 anomalies.append(
                     Anomaly(
-                        _MONOTONIC_READS,
+                        "monotonic reads",
                         f"client {operation.client!r} read {key!r} = {value!r} after "
                         f"{key!r} = {earlier_value!r}",
                         (earlier, operation),
@@ -491,7 +490,8 @@ def no_phantom(history: Iterable[Operation]) -> list[Anomaly]:
     Raises:
         ValueError: a value is written to a key twice.
     """
-    operations, writes = index_history(history)
+    operations = History(history)
+    writes = Writes(operations)
     anomalies = []
     for operation in operations:
         result = _read_by(operation)
@@ -523,7 +523,7 @@ def applied_once(applied: Iterable[Hashable]) -> list[Anomaly]:
         positions.setdefault(request_id, []).append(position)
     return [
         Anomaly(
-            _APPLIED_ONCE, f"{request_id!r} was applied {len(places)} times, at positions {places}"
+            "applied once", f"{request_id!r} was applied {len(places)} times, at positions {places}"
         )
         for request_id, places in positions.items()
         if len(places) > 1
@@ -546,7 +546,7 @@ def no_lost_writes(
     applied_ids = set(applied)
     return [
         Anomaly(
-            _NO_LOST_WRITES,
+            "no lost writes",
             f"{identity(operation)!r} was acknowledged but not applied",
             (operation,),
         )
@@ -573,7 +573,7 @@ def no_failed_writes_applied(
     applied_ids = set(applied) - {None}
     return [
         Anomaly(
-            _NO_FAILED_WRITES_APPLIED,
+            "no failed writes applied",
             f"{identity(operation)!r} failed but was applied",
             (operation,),
         )
@@ -669,14 +669,3 @@ class Writes:
             return key not in self._deleted
         write = self.of(key, value)
         return write is not None and write.precedes(than)
-
-
-def index_history(history: Iterable[Operation]) -> tuple[list[Operation], Writes]:
-    """Return the operations in the order of their calls, and an index of the writes.
-
-    Raises:
-        ValueError: a value is written to a key twice.
-        TypeError: an element is not an `Operation`, or a value is not hashable.
-    """
-    operations = sorted(validate_operations(history), key=lambda operation: operation.called)
-    return operations, Writes(operations)

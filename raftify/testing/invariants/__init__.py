@@ -20,90 +20,48 @@ from typing import Final
 
 from raftify.core.types import Entry, Message
 from raftify.errors import StorageError
+from raftify.testing.invariants import durability, elections, log
 from raftify.testing.invariants.base import Invariant, LogInvariant, LogTracker, StateDiff
-from raftify.testing.invariants.durability import (
-    AckedEntriesAreKept,
-    AckMatchesLeaderLog,
-    CommittedEntriesAreDurable,
-    DurableOnQuorum,
-    MatchIndexWasAcked,
-    NextIndexIsAfterMatchIndex,
-    PersistedIsDurable,
-    ReportedCommitIsDurable,
-    SnapshotHasDurableMembership,
-    SyncBeforeApply,
-    SyncBeforeSend,
-)
-from raftify.testing.invariants.elections import (
-    ConfChangeAfterCommitInTerm,
-    ConfigurationFollowsLog,
-    ElectionSafety,
-    LeaderHasQuorumOfVotes,
-    LeaderIsVoter,
-    MonotonicTerm,
-    NoVoteDuringLease,
-    OneChangeAtATime,
-    QuorumOverlap,
-    SingleVotePerTerm,
-    VoteRejectedForCause,
-    VoteRequiresUpToDateLog,
-)
-from raftify.testing.invariants.log import (
-    CommitsInOwnTerm,
-    CommittedNeverChanges,
-    DeterministicResults,
-    IndexOrder,
-    LeaderAppendOnly,
-    LeaderCompleteness,
-    LeaseEndsWithTransfer,
-    LogMatching,
-    MonotonicApplied,
-    MonotonicCommit,
-    ReadIndexHasQuorum,
-    SnapshotKeepsMatchingLog,
-    StateMachineSafety,
-    TruncateOnlyOnConflict,
-)
 from raftify.testing.simulation.observer import NodeView, Observer
 
 ALL: Final[tuple[type[Invariant], ...]] = (
-    ElectionSafety,
-    LeaderHasQuorumOfVotes,
-    LeaderAppendOnly,
-    LogMatching,
-    AckMatchesLeaderLog,
-    MatchIndexWasAcked,
-    NextIndexIsAfterMatchIndex,
-    AckedEntriesAreKept,
-    SnapshotKeepsMatchingLog,
-    TruncateOnlyOnConflict,
-    LeaderCompleteness,
-    CommittedNeverChanges,
-    CommitsInOwnTerm,
-    DurableOnQuorum,
-    StateMachineSafety,
-    DeterministicResults,
-    MonotonicTerm,
-    SingleVotePerTerm,
-    VoteRequiresUpToDateLog,
-    VoteRejectedForCause,
-    NoVoteDuringLease,
-    MonotonicCommit,
-    MonotonicApplied,
-    SyncBeforeSend,
-    SyncBeforeApply,
-    PersistedIsDurable,
-    CommittedEntriesAreDurable,
-    ReportedCommitIsDurable,
-    SnapshotHasDurableMembership,
-    IndexOrder,
-    QuorumOverlap,
-    OneChangeAtATime,
-    ConfChangeAfterCommitInTerm,
-    ConfigurationFollowsLog,
-    LeaderIsVoter,
-    ReadIndexHasQuorum,
-    LeaseEndsWithTransfer,
+    elections.ElectionSafety,
+    elections.LeaderHasQuorumOfVotes,
+    log.LeaderAppendOnly,
+    log.LogMatching,
+    durability.AckMatchesLeaderLog,
+    durability.MatchIndexWasAcked,
+    durability.NextIndexIsAfterMatchIndex,
+    durability.AckedEntriesAreKept,
+    log.SnapshotKeepsMatchingLog,
+    log.TruncateOnlyOnConflict,
+    log.LeaderCompleteness,
+    log.CommittedNeverChanges,
+    log.CommitsInOwnTerm,
+    durability.DurableOnQuorum,
+    log.StateMachineSafety,
+    log.DeterministicResults,
+    elections.MonotonicTerm,
+    elections.SingleVotePerTerm,
+    elections.VoteRequiresUpToDateLog,
+    elections.VoteRejectedForCause,
+    elections.NoVoteDuringLease,
+    log.MonotonicCommit,
+    log.MonotonicApplied,
+    durability.SyncBeforeSend,
+    durability.SyncBeforeApply,
+    durability.PersistedIsDurable,
+    durability.CommittedEntriesAreDurable,
+    durability.ReportedCommitIsDurable,
+    durability.SnapshotHasDurableMembership,
+    log.IndexOrder,
+    elections.QuorumOverlap,
+    elections.OneChangeAtATime,
+    elections.ConfChangeAfterCommitInTerm,
+    elections.ConfigurationFollowsLog,
+    elections.LeaderIsVoter,
+    log.ReadIndexHasQuorum,
+    log.LeaseEndsWithTransfer,
 )
 
 
@@ -117,12 +75,10 @@ class AllInvariants(Observer):
     def __init__(self, kinds: Iterable[type[Invariant]] = ALL) -> None:
         self.tracker = LogTracker()
         self._ignored_nodes: set[int] = set()
-        self.invariants: list[Invariant] = [
-            kind(self.tracker) if issubclass(kind, LogInvariant) else kind() for kind in kinds
-        ]
-        self._logs = [
-            invariant for invariant in self.invariants if isinstance(invariant, LogInvariant)
-        ]
+        self.invariants = [kind() for kind in kinds]
+        self._logs = [each for each in self.invariants if isinstance(each, LogInvariant)]
+        for invariant in self._logs:
+            invariant.tracker = self.tracker
         others = [
             invariant for invariant in self.invariants if not isinstance(invariant, LogInvariant)
         ]
@@ -135,11 +91,7 @@ class AllInvariants(Observer):
         self._on_change = [
             invariant.on_step for invariant in steps if invariant.only_on_state_change
         ]
-        self._on_change += [
-            invariant.on_configuration
-            for invariant in self.invariants
-            if isinstance(invariant, ConfigurationFollowsLog | SnapshotHasDurableMembership)
-        ]
+        self._on_change += _hooks(self._logs, "on_configuration", LogInvariant)
         self._receives = _hooks(self.invariants, "on_receive")
         self._sends = _hooks(self.invariants, "on_send")
         self._applies = _hooks(self.invariants, "on_apply")
@@ -213,12 +165,14 @@ class AllInvariants(Observer):
             call(node, index)
 
 
-def _hooks(invariants: Iterable[Invariant], method: str) -> list[Callable[..., None]]:
-    return [getattr(each, method) for each in invariants if _overrides(each, method)]
+def _hooks(
+    invariants: Iterable[Invariant], method: str, base: type = Observer
+) -> list[Callable[..., None]]:
+    return [getattr(each, method) for each in invariants if _overrides(each, method, base)]
 
 
-def _overrides(invariant: Invariant, method: str) -> bool:
-    return getattr(type(invariant), method) is not getattr(Observer, method)
+def _overrides(invariant: Invariant, method: str, base: type = Observer) -> bool:
+    return getattr(type(invariant), method) is not getattr(base, method)
 
 
 __all__ = ["AllInvariants"]

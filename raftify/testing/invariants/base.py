@@ -13,6 +13,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, ClassVar, NoReturn
 
 from raftify.core.progress import Configuration
@@ -57,27 +58,32 @@ class Invariant(Observer):
 
 
 class LogInvariant(Invariant):
-    """An invariant of the log. `on_log` is called after each step that changed a node's log.
+    """An invariant of the log. `on_log` is called after each step that changed a node's log."""
 
-    Args:
-        tracker: the log tracker. `AllInvariants` shares one among all invariants, so that each log
-            is compared only once in each step. By default the invariant creates its own.
-    """
+    @cached_property
+    def tracker(self) -> LogTracker:
+        """The invariant's own log tracker.
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        self.tracker = LogTracker() if tracker is None else tracker
+        `AllInvariants` replaces it by a shared one, so that each log is compared only once in each
+        step.
+        """
+        return LogTracker()
 
     def on_start(self, node: NodeView) -> None:
         self.on_step(node)
 
     def on_step(self, node: NodeView) -> None:
-        """Update the log tracker. `AllInvariants` does this itself and calls `on_log` directly."""
+        """Update the log tracker. `AllInvariants` does this itself and calls the two hooks."""
         step = self.tracker.update(node)
         if step is not None:
             self.on_log(node, step)
+        self.on_configuration(node)
 
     def on_log(self, node: NodeView, step: ObservedLogChange) -> None:
         """Check the log of `node` after its entries or its commit index changed."""
+
+    def on_configuration(self, node: NodeView) -> None:
+        """Check the configuration of `node` after any change of its state."""
 
 
 class LogTracker:
@@ -402,8 +408,12 @@ def is_quorum(conf: Configuration, nodes: AbstractSet[int]) -> bool:
 
     Return False if there are no voters.
     """
-    non_empty = [voters for voters in voter_sets(conf) if voters]
-    return bool(non_empty) and all(2 * len(voters & nodes) > len(voters) for voters in non_empty)
+    return any(voter_sets(conf)) and has_majorities(voter_sets(conf), nodes)
+
+
+def has_majorities(sets: VoterSets, nodes: AbstractSet[int]) -> bool:
+    """Return True if `nodes` contain a majority of each of `sets` that is not empty."""
+    return all(2 * len(voters & nodes) > len(voters) for voters in sets if voters)
 
 
 def describe_term(term: int | None) -> str:

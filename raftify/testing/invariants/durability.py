@@ -15,7 +15,6 @@ from raftify.errors import Compacted, Unavailable
 from raftify.testing.invariants.base import (
     Invariant,
     LogInvariant,
-    LogTracker,
     ObservedLogChange,
     describe_term,
     is_quorum,
@@ -245,11 +244,6 @@ class SnapshotHasDurableMembership(LogInvariant):
 
     cites = "Raft thesis 5.1"
 
-    def on_step(self, node: NodeView) -> None:
-        """Check log and disk. `AllInvariants` calls `on_configuration` itself."""
-        super().on_step(node)
-        self.on_configuration(node)
-
     def on_configuration(self, node: NodeView) -> None:
         """Compare the stored membership with the last change that the stored snapshot covers."""
         configurations, disk = self.tracker.committed.configurations, node.disk
@@ -276,8 +270,7 @@ class DurableOnQuorum(LogInvariant):
 
     cites = "Raft paper §5.3"
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        super().__init__(tracker)
+    def __init__(self) -> None:
         self._nodes: dict[int, NodeView] = {}
         self._conf: dict[int, Configuration] = {}
 
@@ -337,8 +330,7 @@ class AckedEntriesAreKept(LogInvariant):
 
     cites = "Raft paper §5.3, §7"
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        super().__init__(tracker)
+    def __init__(self) -> None:
         #: For each node the last term in which it acknowledged entries, and the highest index.
         self._acked: dict[int, tuple[int, int]] = {}
 
@@ -369,8 +361,7 @@ class AckMatchesLeaderLog(LogInvariant):
 
     cites = "Raft paper §5.3"
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        super().__init__(tracker)
+    def __init__(self) -> None:
         self._ignored_nodes: set[int] = set()
 
     def ignore_node(self, node_id: int) -> None:
@@ -410,8 +401,8 @@ class MatchIndexWasAcked(Invariant):
     only_on_state_change = True
 
     def __init__(self) -> None:
-        #: For each node its process and term, and the acknowledged indexes by follower.
-        self._acked: dict[int, tuple[tuple[int, int], dict[int, int]]] = {}
+        #: The acknowledged index, by the leader, its process, its term, and the follower.
+        self._acked: dict[tuple[int, int, int, int], int] = {}
 
     def on_receive(self, node: NodeView, message: Message) -> None:
         core = node.raft
@@ -423,25 +414,20 @@ class MatchIndexWasAcked(Invariant):
         if message.reject:
             # A follower that requests a snapshot also reports how far its log matches.
             index = message.reject_hint if message.request_snapshot else 0
-        leader_term = (node.start_count, core.term)
-        known = self._acked.get(node.id)
-        if known is None or known[0] != leader_term:
-            known = self._acked[node.id] = (leader_term, {})
-        known[1][message.from_] = max(known[1].get(message.from_, 0), index)
+        key = (node.id, node.start_count, core.term, message.from_)
+        self._acked[key] = max(self._acked.get(key, 0), index)
 
     def on_step(self, node: NodeView) -> None:
         core = node.raft
         if core is None or core.role is not Role.LEADER:
             return
-        leader_term, acked = self._acked.get(node.id, ((0, 0), dict[int, int]()))
-        if leader_term != (node.start_count, core.term):
-            acked = {}
         for node_id, progress in core.tracker.progress.items():
-            if node_id != node.id and progress.matched > acked.get(node_id, 0):
+            acked = self._acked.get((node.id, node.start_count, core.term, node_id), 0)
+            if node_id != node.id and progress.matched > acked:
                 self.fail(
                     f"node {node.id}, leader of term {core.term}, has match index "
                     f"{progress.matched} for node {node_id}, which acknowledged only index "
-                    f"{acked.get(node_id, 0)} in this term"
+                    f"{acked} in this term"
                 )
 
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import combinations
 
 from raftify.core.confchange_codec import leave_joint
 from raftify.core.election import CAMPAIGN_TRANSFER
-from raftify.core.progress import Configuration
 from raftify.core.raw_node import describe_configuration
 from raftify.core.types import INVALID_ID, Entry, Message, MessageType, Role
 from raftify.errors import MalformedMessage
@@ -14,9 +14,9 @@ from raftify.node.loop.conf_changes import decode_change
 from raftify.testing.invariants.base import (
     Invariant,
     LogInvariant,
-    LogTracker,
     ObservedLogChange,
     VoterSets,
+    has_majorities,
     is_conf_change,
     is_quorum,
     voter_sets,
@@ -82,8 +82,8 @@ class LeaderHasQuorumOfVotes(Invariant):
     only_on_state_change = True
 
     def __init__(self) -> None:
-        #: For each node its process and term at the last vote, and the voters in that term.
-        self._votes: dict[int, tuple[tuple[int, int], set[int]]] = {}
+        #: The voters, by the candidate, its process and its term.
+        self._votes: dict[tuple[int, int, int], set[int]] = {}
         self._checked: dict[int, tuple[int, int]] = {}
 
     def on_receive(self, node: NodeView, message: Message) -> None:
@@ -91,11 +91,7 @@ class LeaderHasQuorumOfVotes(Invariant):
         # A delayed vote of an older term does not count.
         if core is None or not is_response or message.reject or message.term != core.term:
             return
-        election = (node.start_count, core.term)
-        known = self._votes.get(node.id)
-        if known is None or known[0] != election:
-            known = self._votes[node.id] = (election, {node.id})
-        known[1].add(message.from_)
+        self._votes.setdefault((node.id, node.start_count, core.term), set()).add(message.from_)
 
     def on_step(self, node: NodeView) -> None:
         core = node.raft
@@ -105,8 +101,7 @@ class LeaderHasQuorumOfVotes(Invariant):
         if self._checked.get(node.id) == election:
             return
         self._checked[node.id] = election
-        votes_election, votes = self._votes.get(node.id, (election, set[int]()))
-        voters = {node.id, *votes} if votes_election == election else {node.id}
+        voters = {node.id, *self._votes.get((node.id, *election), ())}
         if not is_quorum(core.tracker.conf, voters):
             self.fail(
                 f"node {node.id} became leader at term {core.term} with votes only from "
@@ -468,29 +463,12 @@ class ConfigurationFollowsLog(LogInvariant):
     cites = "Raft thesis 4.1, 5.1"
     only_on_state_change = True
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        super().__init__(tracker)
-        self._checked: dict[int, tuple[Configuration, int, int]] = {}
-
-    def on_step(self, node: NodeView) -> None:
-        """Check log and configuration. `AllInvariants` calls `on_configuration` itself."""
-        super().on_step(node)
-        self.on_configuration(node)
-
     def on_configuration(self, node: NodeView) -> None:
         """Compare the active configuration with those that follow from the committed entries."""
         core = node.raft
         if core is None:
             return
         conf, log = core.tracker.conf, core.raft_log
-        checked = self._checked.get(node.id)
-        if (
-            checked is not None
-            and checked[0] is conf
-            and checked[1:] == (log.applied, log.committed)
-        ):
-            return
-        self._checked[node.id] = (conf, log.applied, log.committed)
         configurations = self.tracker.committed.configurations
         members = {*conf.voters.ids(), *conf.learners}
         if log.committed > configurations.last_index or node.id not in members:
@@ -516,8 +494,7 @@ class QuorumOverlap(LogInvariant):
 
     cites = "Raft thesis 4.1, 4.3"
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        super().__init__(tracker)
+    def __init__(self) -> None:
         self._checked = 0
 
     def on_log(self, node: NodeView, step: ObservedLogChange) -> None:
@@ -535,18 +512,6 @@ class QuorumOverlap(LogInvariant):
 @lru_cache(maxsize=4096)
 def overlap(before: VoterSets, after: VoterSets) -> bool:
     """Return True if all quorums of `before` and `after` overlap. Tries all sets of voters."""
-    voters = sorted({*before[0], *before[1], *after[0], *after[1]})
-    bits = {node_id: 1 << i for i, node_id in enumerate(voters)}
-    first = [sum(bits[i] for i in voter_set) for voter_set in before if voter_set]
-    second = [sum(bits[i] for i in voter_set) for voter_set in after if voter_set]
-    all_voters = (1 << len(voters)) - 1
-    return not any(
-        _is_quorum(subset, first) and _is_quorum(all_voters & ~subset, second)
-        for subset in range(all_voters + 1)
-    )
-
-
-def _is_quorum(subset: int, voter_sets: list[int]) -> bool:
-    return all(
-        (subset & voter_set).bit_count() * 2 > voter_set.bit_count() for voter_set in voter_sets
-    )
+    voters = frozenset[int]().union(*before, *after)
+    subsets = (set(ids) for size in range(len(voters) + 1) for ids in combinations(voters, size))
+    return not any(has_majorities(before, s) and has_majorities(after, voters - s) for s in subsets)

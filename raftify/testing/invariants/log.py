@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -13,7 +14,6 @@ from raftify.errors import StorageError
 from raftify.testing.invariants.base import (
     Invariant,
     LogInvariant,
-    LogTracker,
     ObservedLogChange,
     describe_term,
     is_quorum,
@@ -33,8 +33,7 @@ class LogMatching(LogInvariant):
 
     cites = "Raft paper §5.3"
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        super().__init__(tracker)
+    def __init__(self) -> None:
         self._first_observed: dict[tuple[int, int], tuple[int, Entry | None]] = {}
         #: For each node whose term is not durable yet: the process, and the first unchecked index.
         self._unchecked: dict[int, tuple[int, int]] = {}
@@ -114,8 +113,7 @@ class LeaderCompleteness(LogInvariant):
 
     cites = "Raft paper §5.4"
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        super().__init__(tracker)
+    def __init__(self) -> None:
         self._checked: dict[int, tuple[int, int]] = {}
 
     def on_log(self, node: NodeView, step: ObservedLogChange) -> None:
@@ -146,8 +144,7 @@ class TruncateOnlyOnConflict(LogInvariant):
 
     cites = "Raft paper, Figure 2"
 
-    def __init__(self, tracker: LogTracker | None = None) -> None:
-        super().__init__(tracker)
+    def __init__(self) -> None:
         #: For each node its process, its term, and the first index of its log at the last change.
         self._previous: dict[int, tuple[int, int, int]] = {}
 
@@ -409,7 +406,8 @@ class ReadIndexHasQuorum(Invariant):
     cites = "Raft thesis 6.4"
 
     def __init__(self) -> None:
-        self._leader_terms: dict[int, _LeaderTerm] = {}
+        #: By the node, its process and its term.
+        self._leader_terms = defaultdict[tuple[int, int, int], _LeaderTerm](_LeaderTerm)
         self._event_number = 0
         #: The highest commit index that a node had in each term.
         self._committed: dict[int, int] = {}
@@ -483,11 +481,7 @@ class ReadIndexHasQuorum(Invariant):
             )
 
     def _leader_term(self, node: NodeView, core: RaftCore) -> _LeaderTerm:
-        name = (node.start_count, core.term)
-        leader_term = self._leader_terms.get(node.id)
-        if leader_term is None or leader_term.name != name:
-            leader_term = self._leader_terms[node.id] = _LeaderTerm(name)
-        return leader_term
+        return self._leader_terms[node.id, node.start_count, core.term]
 
 
 @dataclass(slots=True)
@@ -495,7 +489,6 @@ class _LeaderTerm:
     """The reads and heartbeats of one process in one term.
 
     Args:
-        name: the number of the node's starts, and the term.
         pending_reads: for each read the time of the request and the commit index at this time.
         round_times: for each heartbeat round the time at which it was first sent.
         confirmed_rounds: for each node the latest round to which it responded, as the time of that
@@ -506,7 +499,6 @@ class _LeaderTerm:
     Times are numbers of events, not seconds.
     """
 
-    name: tuple[int, int]
     pending_reads: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     round_times: dict[bytes, int] = field(default_factory=dict)
     confirmed_rounds: dict[int, int] = field(default_factory=dict)

@@ -132,7 +132,7 @@ def take_step(storage: StableStorage, seed: int) -> None:
         storage.write(batch)
 
 
-def describe(storage: StableStorage) -> object:
+def describe(storage: StableStorage) -> tuple[object, ...]:
     """Return all data of a store, including the snapshot file, to compare it with another store."""
     first, last = storage.first_index(), storage.last_index()
     snapshot = storage.latest_snapshot()

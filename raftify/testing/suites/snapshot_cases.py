@@ -345,17 +345,10 @@ def _take_steps(model: StableStorage, seed: int, last_seed: int) -> int:
     return last_seed + 1
 
 
-def _check_equal(found: object, model: StableStorage, reported: int) -> None:
+def _check_equal(found: tuple[object, ...], model: StableStorage, reported: int) -> None:
     """Compare the result of `describe` with the model, and name the first part that differs."""
-    expected = describe(model)
-    assert isinstance(found, tuple)
-    assert isinstance(expected, tuple)
-    for name, found_part, expected_part in zip(
-        ("bounds", "entries", "hard state", "membership", "store ids", "snapshot"),
-        found,
-        expected,
-        strict=True,
-    ):
+    names = ("bounds", "entries", "hard state", "membership", "store ids", "snapshot")
+    for name, found_part, expected_part in zip(names, found, describe(model), strict=True):
         assert found_part == expected_part, (
             f"wrong {name} after the writer completed step {reported} and was killed"
         )
