@@ -20,7 +20,7 @@ import errno
 import io
 import os
 import threading
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -220,15 +220,15 @@ class SimulatedFolder:
         self._handle.check_alive()
 
     def names(self) -> list[str]:
-        self._check_reading()
+        _check(self._handle.read_error())
         return [*self._stored.names]
 
     def size(self, name: str) -> int:
-        self._check_reading()
+        _check(self._handle.read_error())
         return len(self._find(name).data)
 
     def create(self, name: str) -> SimulatedFile:
-        self._check_writing(0)
+        _check(self._handle.write_error(0))
         if name in self._stored.names:
             raise _os_error(errno.EEXIST)
         file = StoredFile()
@@ -236,11 +236,11 @@ class SimulatedFolder:
         return SimulatedFile(file, self._handle)
 
     def open(self, name: str) -> SimulatedReader:
-        self._check_reading()
+        _check(self._handle.read_error())
         return SimulatedReader(self._find(name), self._handle)
 
     def rename(self, name: str, new_name: str) -> None:
-        self._check_writing(0)
+        _check(self._handle.write_error(0))
         self._change(_Renaming(name, new_name, self._find(name)))
 
     def remove(self, name: str) -> None:
@@ -251,7 +251,7 @@ class SimulatedFolder:
 
     def sync(self) -> None:
         with os_errors(self.path, "sync the directory"):
-            self._check_writing(0)
+            _check(self._handle.write_error(0))
 
         def keep() -> None:
             self._stored.sync()
@@ -269,12 +269,6 @@ class SimulatedFolder:
             return self._stored.names[name]
         except KeyError:
             raise _os_error(errno.ENOENT) from None
-
-    def _check_reading(self) -> None:
-        _check(self._handle.read_error())
-
-    def _check_writing(self, size_bytes: int) -> None:
-        _check(self._handle.write_error(size_bytes))
 
 
 class SimulatedFile:
@@ -366,21 +360,16 @@ class StoredTable:
         """Store `value`, or remove the record if `value` is None. Return the previous value."""
         self.changes += 1
         before = self.values.get(key)
-        if value is None:
-            if before is not None:
-                del self.values[key]
-                del self.keys[bisect_left(self.keys, key)]
-                self.size_bytes -= len(key) + len(before)
-            return before
-        if before is None:
-            if not self.keys or self.keys[-1] < key:
-                self.keys.append(key)
-            else:
-                self.keys.insert(bisect_left(self.keys, key), key)
+        if before is not None:
+            self.size_bytes -= len(key) + len(before)
+        if value is not None:
             self.size_bytes += len(key) + len(value)
-        else:
-            self.size_bytes += len(value) - len(before)
-        self.values[key] = value
+            self.values[key] = value
+            if before is None:
+                insort(self.keys, key)
+        elif before is not None:
+            del self.values[key]
+            del self.keys[bisect_left(self.keys, key)]
         return before
 
 
@@ -635,8 +624,8 @@ class SimulatedTailFile:
         self._random = random or Random(0)
 
     def read(self) -> bytes:
-        if self._handle is not None and (number := self._handle.read_error()):
-            raise OSError(number, os.strerror(number))
+        if self._handle is not None:
+            _check(self._handle.read_error())
         pages = self._tables.tail
         keys = _page_keys(self.size_bytes if pages.keys else 0)
         return b"".join([pages.values.get(key, _ZEROS) for key in keys])
@@ -657,8 +646,7 @@ class SimulatedTailFile:
             for at in range(0, len(data), PAGE_BYTES)
         }
         without_padding = sum(len(page.rstrip(b"\0")) for page in pages.values())
-        if number := self._handle.write_error(without_padding):
-            raise OSError(number, os.strerror(number))
+        _check(self._handle.write_error(without_padding))
 
         def tear() -> None:
             self._store({key: self._torn(key, page) for key, page in pages.items()})
@@ -689,7 +677,7 @@ class SimulatedTailFile:
     def remove(self) -> None:
         assert self._handle is not None
         if pages := dict.fromkeys(self._tables.tail.keys):
-            self._handle.write(keep=lambda: self._store(pages), drop=lambda: None)
+            self._handle.write(keep=lambda: self._store(pages), drop=_do_nothing)
 
     def close(self) -> None:
         """Do nothing: closing a file does not change it."""

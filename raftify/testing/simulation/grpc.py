@@ -101,7 +101,9 @@ class SimulatedChannel:
             self._set_state(ChannelConnectivity.READY)
 
         self._set_state(ChannelConnectivity.CONNECTING)
-        attempt = self._network.request(self._source, self._address, b"", "connect", accept)
+        attempt = self._network.request(
+            self._source, self._address, b"", "connect", accept, "taken"
+        )
         attempt.add_done_callback(on_done)
 
     def _on_disconnect(self) -> None:

@@ -11,6 +11,7 @@ bytes that belong to the event, so that two traces can be compared.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import blake2b, sha256
 from html import escape
@@ -460,8 +461,7 @@ class Trace:
 
     def __init__(self, keep: int | None = None) -> None:
         """Create an empty trace that stores the last `keep` events, or all events if None."""
-        self._events: list[Event] = []
-        self._keep = keep
+        self._events = deque[Event](maxlen=keep)
         self._hash = sha256()
         self._unhashed: list[Event] = []
         self.title = ""
@@ -473,20 +473,14 @@ class Trace:
         self._unhashed.append(event)
         if len(self._unhashed) >= _MAX_UNHASHED_EVENTS:
             self.digest()
-        if self._keep == 0:
-            return
         self._events.append(event)
-        if self._keep is not None and len(self._events) >= 2 * self._keep + 1000:
-            del self._events[: len(self._events) - self._keep]
 
     def __iter__(self) -> Iterator[Event]:
         return iter(self.events())
 
     def events(self) -> list[Event]:
         """Return the stored events."""
-        if self._keep is None:
-            return list(self._events)
-        return self._events[max(len(self._events) - self._keep, 0) :]
+        return list(self._events)
 
     def digest(self) -> str:
         """Return a hash of all events since the start, including those that are no longer stored.
