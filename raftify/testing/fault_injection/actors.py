@@ -21,7 +21,7 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.state_machine.entries import payload
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import (
     Actor,
     MachineState,

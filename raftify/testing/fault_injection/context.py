@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError, RaftifyError
 from raftify.settings.config import Config
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.workload import Workload
 from raftify.testing.history.history import Call, Recorder
 from raftify.testing.invariants import AllInvariants

@@ -13,7 +13,7 @@ from random import Random
 from raftify.errors import RaftifyError
 from raftify.settings.peers import Membership
 from raftify.state_machine import AbstractStateMachine
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.actors import default_actors
 from raftify.testing.fault_injection.context import (
     Actor,

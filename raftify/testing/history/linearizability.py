@@ -23,7 +23,7 @@ from enum import Enum
 from typing import Any
 
 from raftify.concurrency.tasks import monotonic
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.history.history import (
     History,
     Operation,

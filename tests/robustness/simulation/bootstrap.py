@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from raftify.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, PeerUnreachable
 from raftify.settings.peers import Membership, Peers
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import RunContext
 from raftify.testing.simulation.node import SimulatedNode
 from tests.support.inspection import inside

@@ -14,7 +14,7 @@ from raftify.errors import NodeRemoved, NotALogDirectory, RaftifyError
 from raftify.settings.peers import Membership
 from raftify.storage.log_archive import ArchiveReader
 from raftify.storage.log_state import BOOTSTRAP_INDEX
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.fault_injection.runner import RECOVERY_TIMEOUT
 from raftify.testing.simulation.node import CRASH, SimulatedNode

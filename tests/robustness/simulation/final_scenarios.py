@@ -12,7 +12,7 @@ from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, Storag
 from raftify.node.shared.degradation import ClusterHealth
 from raftify.node.start.open_store import prepare_store
 from raftify.settings.peers import Address
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation.cluster import SimulatedCluster

@@ -17,7 +17,7 @@ from raftify import RaftifyError
 from raftify.node.start.open_store import restore_backup
 from raftify.settings.peers import Address
 from raftify.storage.backup_file import read_backup
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import Actor, sleep_until_end
 from raftify.testing.simulation import simulate
 from tests.support.backups import read_all

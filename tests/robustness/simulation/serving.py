@@ -23,7 +23,7 @@ from random import Random
 
 from raftify import RaftifyError
 from raftify.core.types import Role
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import Actor
 from raftify.testing.simulation.network import LinkConditions
 from raftify.testing.simulation.observer import Observer

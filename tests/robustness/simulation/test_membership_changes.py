@@ -12,7 +12,7 @@ import pytest
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import PendingConfChange, RaftifyError
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.workload import Store
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import InvariantFailure, SimulatedCluster, simulate

@@ -20,7 +20,7 @@ from random import Random
 from typing import NamedTuple
 
 from raftify import Config, RaftifyError
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection import RunReport
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import simulate

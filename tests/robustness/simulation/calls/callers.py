@@ -11,7 +11,7 @@ from random import Random
 from typing import Any
 
 from raftify import LocalApplyPending, Raft, RaftifyError, RaftServiceClient
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.robustness.simulation.calls.ledgers import Kind, Pay
 from tests.robustness.simulation.unreliable_client import BrokenConnections

@@ -31,7 +31,7 @@ from raftify.core.config import RaftConfig
 from raftify.node.apply.calls import Durations
 from raftify.node.loop import recent_calls
 from raftify.node.loop.proposals import RequestQueue
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection import RunReport
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftify.errors import NoLeader, OutcomeUnknown, Overloaded, RaftifyError, ResultLost
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from tests.robustness.simulation.calls.callers import TIMEOUT, Record
 from tests.robustness.simulation.calls.checks import AppliedLog, check_effects, check_errors
 from tests.robustness.simulation.calls.ledgers import Kind, Pay

@@ -34,7 +34,7 @@ from raftify.core.types import (
 )
 from raftify.errors import ConfChangeRejected, MalformedMessage, Rejected
 from raftify.node.loop.conf_changes import decode_change
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import (
     draw_node_config,
     draw_run_config,

@@ -18,7 +18,7 @@ from random import Random
 
 from raftify import DeadlineExceeded, Overloaded, RaftifyError
 from raftify.errors import LocalApplyPending, ProposalDropped
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection import RunReport
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import simulate

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from raftify import AbstractStateMachine, ApplyFailed, OutcomeUnknown, RaftifyError
 from raftify.errors import LocalApplyPending, NodeStopped
-from raftify.testing.errors import CheckFailed
+from raftify.testing import CheckFailed
 
 
 class SlowLedger(AbstractStateMachine):
