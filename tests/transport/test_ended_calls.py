@@ -17,11 +17,11 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined, unused-ignore]  # 
 from raftify import Config
 from raftify.concurrency.tasks import settle
 from raftify.errors import PermissionDenied
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.channel import Dialer, create_server, open_channel
 from raftify.transport.connection.rpc_errors import RpcContext
 from raftify.transport.grpc_fixes import UnaryCalls, end_stream, receive, with_workarounds
 from raftify.transport.incoming.server import RaftServicer
+from tests.support.simulation import virtual_time
 
 
 async def test_only_failed_responses_of_a_node_are_not_logged(

@@ -14,11 +14,10 @@ from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, PeerRejected
 from raftify.settings.peers import Membership
 from raftify.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of
 from tests.support.inspection import inside
 from tests.support.machines import Tally
-from tests.support.simulation import simulated, stop_all, tally
+from tests.support.simulation import simulated, stop_all, tally, virtual_time
 
 
 def with_uid(cluster: FakeCluster, uid: str, *predecessors: str) -> FakeCluster:

@@ -29,8 +29,8 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.errors.effects import interrupted_by
-from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, address_of, now
+from tests.support.simulation import virtual_time
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])

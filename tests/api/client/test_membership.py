@@ -19,11 +19,11 @@ from raftify.errors import (
     OutcomeUnknown,
     QueryFailed,
 )
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.records import decode_peers
 from tests.support.fake_cluster import FakeCluster, address_of
 from tests.support.local_cluster import LocalCluster, without_store_ids
 from tests.support.machines import Tally
+from tests.support.simulation import virtual_time
 
 
 @virtual_time

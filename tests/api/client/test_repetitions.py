@@ -13,8 +13,8 @@ from raftify.errors import (
     RaftifyError,
     ResultLost,
 )
-from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster, FakeRemote
+from tests.support.simulation import virtual_time
 
 
 @virtual_time

@@ -26,9 +26,9 @@ from raftify.errors import (
 )
 from raftify.settings.peers import Peer, Peers
 from raftify.state_machine import AbstractLogEntry
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.records import decode_peers
 from tests.support.fake_cluster import FakeCluster, address_of, now
+from tests.support.simulation import virtual_time
 
 
 class Greeting(AbstractLogEntry):

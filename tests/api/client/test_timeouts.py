@@ -21,12 +21,11 @@ from raftify.errors import (
 )
 from raftify.errors.effects import name_timeout, timed_out
 from raftify.testing.simulation import SimulatedCluster
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.codec import decode_error, encode_error
 from tests.support.fake_cluster import FakeCluster
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
-from tests.support.simulation import follower, simulated
+from tests.support.simulation import follower, simulated, virtual_time
 
 
 async def seconds_in_error(call: Awaitable[object]) -> set[str]:

@@ -21,13 +21,13 @@ from raftify.node.shared.peers import PeerAddresses
 from raftify.node.shared.state import NodeSetup, NodeState
 from raftify.settings.peers import MAX_RESERVED_IDS, Address, Membership, Peer
 from raftify.storage.interface import StoreIdentity
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.rpc_errors import final_status, typed_error_in
 from raftify.transport.interface import PeerApi, RemoteNode, Transport
 from tests.support.attacks.target import Target
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address
+from tests.support.simulation import virtual_time
 
 
 class RecordingTransport(Transport):

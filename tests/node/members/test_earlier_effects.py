@@ -16,10 +16,9 @@ from raftify.core.types import ConfState
 from raftify.errors import ConfChangeRejected, NoLeader, OutcomeUnknown
 from raftify.node.members.leader_calls import LeaderClient
 from raftify.testing.simulation import SimulatedCluster
-from raftify.testing.simulation.cluster import virtual_time
 from tests.support.fake_cluster import FakeCluster
 from tests.support.inspection import inside
-from tests.support.simulation import simulated
+from tests.support.simulation import simulated, virtual_time
 
 
 def lose_first_response(monkeypatch: pytest.MonkeyPatch, target: Any, name: str) -> None:

@@ -11,8 +11,8 @@ from raftify.errors import ConfigError, DeadlineExceeded, NodeStopped
 from raftify.node.shared.state import NodeSetup, NodeState
 from raftify.settings.peers import Membership, Peer
 from raftify.storage.interface import StoreIdentity
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.wire.report import RunningState
+from tests.support.simulation import virtual_time
 
 
 def make_state() -> NodeState:

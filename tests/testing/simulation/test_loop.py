@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
+from tests.support.simulation import virtual_time
 
 
 def run(make: Callable[[SimulatedLoop], Coroutine[Any, Any, None]]) -> SimulatedLoop:

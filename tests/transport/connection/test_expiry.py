@@ -9,9 +9,9 @@ import pytest
 
 from raftify.settings.config import Config
 from raftify.settings.tls import TlsConfig
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport.connection.tls import CertificateExpiryMonitor, days_left
 from tests.support.certificates import DAY, HOST, Authority
+from tests.support.simulation import virtual_time
 from tests.transport.fakes import LOGGER, Machines
 
 DAY_SECONDS = DAY.total_seconds()

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from raftify.settings.config import Config
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.transport import connect
 from raftify.transport.connection.channel import Pacer, Receipts
 from raftify.transport.incoming.call_streams import ProposeHandler
 from raftify.transport.outgoing.call_streams import ProposalStream
 from raftify.wire import raft_service_pb2 as pb
 from tests.support import runs
+from tests.support.simulation import virtual_time
 from tests.transport.fakes import PATIENCE, Machines, Running, message
 
 #: The number of items that a test sends through gRPC.

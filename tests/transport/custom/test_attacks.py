@@ -26,7 +26,6 @@ from raftify.errors import (
 )
 from raftify.settings.tls import generate_secret
 from raftify.testing import MemoryNetwork
-from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.network import flip_bit
 from raftify.transport.custom import transport
 from raftify.transport.custom.remote import (
@@ -42,6 +41,7 @@ from raftify.transport.interface import Handshake
 from raftify.wire import raft_service_pb2 as pb
 from raftify.wire.framing import pack_batch
 from tests.support.inspection import inside
+from tests.support.simulation import virtual_time
 from tests.transport.custom.cluster import SECRET, Cluster, Echo, cluster_of, step_of
 
 pytestmark = pytest.mark.real
