@@ -10,18 +10,14 @@ docs/programs/embedding.md.
 A call raises ConfigError inside a read or a state machine, and in a process that was forked while
 its parent had a node or connections.
 
-wrappers.py      creates the blocking form of a class or a function
-loop_thread.py   the event loop, and the calls between it and other threads
-iterators.py     the blocking form of an asynchronous iterator
+`api/blocking.py` creates the blocking forms, and runs the event loop.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftify.api import admin, raft
-from raftify.api import lifetime as leader_tasks
-from raftify.api import watch as wait
+from raftify.api import admin, lifetime, raft, watch
 from raftify.api.blocking import (
     blocking_class,
     blocking_function,
@@ -72,16 +68,16 @@ def on_leader_change(
     return task
 
 
-# `blocking_class` creates each class at import (`wrappers.py`). Its keyword arguments replace the
-# members that need other code than a wait for the event loop. Type checkers read `__init__.pyi`.
+# `blocking_class` creates each class at import. Its keyword arguments replace the members that need
+# other code than a wait for the event loop. Type checkers read `blocking.pyi`.
 # After a change here or in one of these classes, run `make generate`.
 ClientAdmin = blocking_class(client.ClientAdmin)
-LeaderTask = blocking_class(leader_tasks.LeaderTask)
+LeaderTask = blocking_class(lifetime.LeaderTask)
 NodeAdmin = blocking_class(admin.NodeAdmin)
 Raft = blocking_class(
     raft.Raft, on_leader_change=on_leader_change, lifespan=lifespan, **node_methods(raft.Raft)
 )
 RaftServiceClient = blocking_class(client.RaftServiceClient)
-Wait = blocking_class(wait.Wait)
+Wait = blocking_class(watch.Wait)
 create_client = RaftServiceClient
 serve_http = blocking_function(server.serve_http)

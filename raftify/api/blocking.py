@@ -1,4 +1,4 @@
-"""Creates the blocking form of a class or a function of the asyncio API.
+"""The parts of `raftify.blocking`: the blocking forms, and the thread of their event loop.
 
 A second API that is written by hand would soon differ from the first. So `blocking_class` generates
 a class with the same public methods and properties. Each of its objects holds the asyncio object in
@@ -6,15 +6,32 @@ a class with the same public methods and properties. Each of its objects holds t
 
 For example, a thread calls `client.admin.make_snapshot()`. `admin` only returns an object, so it
 runs in that thread. `convert` wraps the resulting `ClientAdmin` in its blocking form.
-`make_snapshot` is a coroutine, so the thread waits while the event loop runs it (`loop_thread.py`).
-Plain methods and properties normally run on the loop, too, because the asyncio objects are not
-thread-safe.
+`make_snapshot` is a coroutine, so the thread waits while the event loop runs it. Plain methods and
+properties normally run on the loop, too, because the asyncio objects are not thread-safe. Arguments
+are passed on unchanged.
 
-`convert` also gives other results their blocking form. An asynchronous context manager becomes one
-for `with`, and an asynchronous iterator a generator. Arguments are passed on unchanged.
+Nodes and clients need an event loop that keeps running between the calls of a program. So the first
+blocking call starts one loop for the whole process in a daemon thread. A forked child starts a new
+one. There are three kinds of calls between the threads:
 
-`describe` copies each signature and docstring, and replaces the types and phrases of asyncio in
-them. `help` shows the result, and `scripts/generate/blocking_stub.py` writes it to `__init__.pyi`.
+- `run` executes a coroutine as a task on the loop, and the calling thread waits for its result. For
+  example, the main thread waits in `raft.propose(...)`, and the user presses Ctrl-C. The thread
+  cancels the task, waits until the task has ended, and then raises KeyboardInterrupt.
+- `OpenBlock` turns a `with` block into an `async with` block. One task enters the context manager,
+  waits while the thread runs the body, and then exits the context manager.
+- `in_thread` is the other direction: a task calls a function of the user in a worker thread. A
+  thread cannot be cancelled, so cancelling the task makes the function's current or next blocking
+  call raise CancelledError.
+
+At the exit of the interpreter, `_ExitHandler` ends the open blocks, the newest first, so that nodes
+stop cleanly. The loop keeps running until the last exit handler of the program has ended.
+
+Invariants:
+
+- A call that could wait for itself raises ConfigError instead. This is any call in the thread of
+  the loop, or in the thread of the state machine.
+- Ctrl-C in a waiting thread leaves no lock acquired that the loop needs.
+- A call of `run` returns or raises only after its task has ended, unless it is interrupted twice.
 """
 
 from __future__ import annotations
@@ -73,6 +90,19 @@ _PHRASES: Final = {
     r"Pass the body as a stream.*?If you pass bytes, your": "Your",
     r"neither bytes nor a stream of bytes": "not bytes",
 }
+
+_LOOP_THREAD: Final = "raftify-event-loop"
+#: Seconds after which a waiting thread wakes up without a result. It then notices that its callback
+#: was cancelled, or handles a signal that did not interrupt the wait.
+_POLL_INTERVAL: Final = 0.1
+#: Seconds between the warnings about a cancelled callback that continues.
+_WARNING_INTERVAL: Final = 10.0
+#: Seconds that `suspend_loop` waits for the loop. Without a limit, a function of the user that
+#: blocks the loop would prevent the exit.
+_SUSPEND_TIMEOUT: Final = 1.0
+
+
+# -- the blocking forms ----------------------------------------------------------------------
 
 
 class Wrapper:
@@ -209,7 +239,11 @@ def blocking_function(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def convert(value: object) -> Any:
-    """Return the blocking form of a result."""
+    """Return the blocking form of a result.
+
+    An object of a class in `FORMS` is wrapped. An asynchronous context manager becomes one for
+    `with`, and an asynchronous iterator a generator.
+    """
     # A state machine of the user is never wrapped, even if it is an asynchronous context manager or
     # iterator.
     if isinstance(value, AbstractStateMachine):
@@ -222,7 +256,11 @@ def convert(value: object) -> Any:
 
 
 def describe(wrapper: Callable[..., Any], original: Any) -> Callable[..., Any]:
-    """Give `wrapper` the name, the docstring and the signature for `help` and for the stub."""
+    """Give `wrapper` the name, the docstring and the signature for `help` and for the stub.
+
+    The types and phrases of asyncio in them are replaced. `help` shows the result, and
+    `scripts/generate/blocking_stub.py` writes it to `blocking.pyi`.
+    """
     signature = inspect.signature(original)
     signature = signature.replace(parameters=[*map(_without_stream, signature.parameters.values())])
     result = signature.return_annotation
@@ -245,10 +283,6 @@ def _replace(replacements: dict[str, str], text: str) -> str:
     for pattern, replacement in replacements.items():
         text = re.sub(pattern.replace(" ", r"\s+"), replacement, text, flags=re.DOTALL)
     return text
-
-
-# ==================================================================================================
-"""The blocking forms of watches and other asynchronous iterators."""
 
 
 class BlockingIterator(Generator[T, None, None]):
@@ -285,43 +319,7 @@ class BlockingIterator(Generator[T, None, None]):
         run(self._values.aclose)
 
 
-# ==================================================================================================
-"""The event loop thread of the blocking API, and the calls between it and other threads.
-
-Nodes and clients need an event loop that keeps running between the calls of a program. So the first
-blocking call starts one loop for the whole process in a daemon thread. A forked child starts a new
-one. There are three kinds of calls between the threads:
-
-- `run` executes a coroutine as a task on the loop, and the calling thread waits for its result. For
-  example, the main thread waits in `raft.propose(...)`, and the user presses Ctrl-C. The thread
-  cancels the task, waits until the task has ended, and then raises KeyboardInterrupt.
-- `OpenBlock` turns a `with` block into an `async with` block. One task enters the context manager,
-  waits while the thread runs the body, and then exits the context manager.
-- `in_thread` is the other direction: a task calls a function of the user in a worker thread. A
-  thread cannot be cancelled, so cancelling the task makes the function's current or next blocking
-  call raise CancelledError.
-
-At the exit of the interpreter, `_ExitHandler` ends the open blocks, the newest first, so that nodes
-stop cleanly. The loop keeps running until the last exit handler of the program has ended.
-
-Invariants:
-
-- A call that could wait for itself raises ConfigError instead. This is any call in the thread of
-  the loop, or in the thread of the state machine.
-- Ctrl-C in a waiting thread leaves no lock acquired that the loop needs.
-- A call of `run` returns or raises only after its task has ended, unless it is interrupted twice.
-"""
-
-
-_LOOP_THREAD: Final = "raftify-event-loop"
-#: Seconds after which a waiting thread wakes up without a result. It then notices that its callback
-#: was cancelled, or handles a signal that did not interrupt the wait.
-_POLL_INTERVAL: Final = 0.1
-#: Seconds between the warnings about a cancelled callback that continues.
-_WARNING_INTERVAL: Final = 10.0
-#: Seconds that `suspend_loop` waits for the loop. Without a limit, a function of the user that
-#: blocks the loop would prevent the exit.
-_SUSPEND_TIMEOUT: Final = 1.0
+# -- the event loop, and the calls between the threads ---------------------------------------
 
 
 class _Process:

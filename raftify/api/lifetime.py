@@ -1,4 +1,26 @@
-"""NodeLifetime: the calls of `Raft` that run and stop its node."""
+"""Runs and stops the node of a `Raft`, and the tasks that run while this node leads.
+
+`NodeLifetime` is a base class of `Raft`, with `run`, `ready`, `quit` and `async with`. Its `run`
+creates a `LeaderTask` for each of the state machine's `leader_tasks`. `Raft.on_leader_change`
+creates further ones.
+
+A node that has just won an election has not yet applied all entries of earlier terms, and it may be
+deposed already. Work that starts at that moment would see an old state. So a `LeaderTask` waits
+until the node leads, then requests a read index, and waits until that index is applied.
+
+Example: node 2 wins term 5. After the read index is applied, `start(5)` runs in a separate task. It
+raises an exception, which is logged, and it is called again after 0.1 s. The delay doubles up to
+30 s. When node 2 loses the leadership, the task of `start` is cancelled. After that task has ended,
+`stop(5)` is called. `close` and the stop of the node end a leadership in the same way.
+
+Invariants of a `LeaderTask`:
+
+- The calls of `start` and `stop` never overlap.
+- `start` is not called again in a term in which it has returned.
+- `stop` is called once for each term in which `start` was called. A cancellation does not
+  interrupt it.
+- An exception of a callback does not stop the node. `status` names a failed or slow callback.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +73,12 @@ _LOCK_INTERVAL: Final = 0.1
 _SIGTERM_TIMEOUTS: Final = 3
 #: The calls of a leader task that the end of its leadership interrupts only by a cancellation.
 _CALLS: Final = ("propose", "propose_many", "query", "read", "read_index", "wait_for")
+
+#: Seconds before `start` is called again after an exception. The delay doubles with each failure.
+_MIN_DELAY: Final = 0.1
+_MAX_DELAY: Final = 30.0
+#: Called with the term in which this node leads. A coroutine function runs as a task.
+LeaderCallback = Callable[[int], Awaitable[object] | None]
 
 
 class NodeLifetime(NodeCalls[Machine_co]):
@@ -277,35 +305,6 @@ class NodeLifetime(NodeCalls[Machine_co]):
         """
         check_bool("handover", handover)
         await self._node.quit(handover=handover)
-
-
-# ==================================================================================================
-"""LeaderTask: runs a user's callbacks while this node leads; see `Raft.on_leader_change`.
-
-A node that has just won an election has not yet applied all entries of earlier terms, and it may be
-deposed already. Work that starts at that moment would see an old state. So a task waits until the
-node leads, then requests a read index, and waits until that index is applied.
-
-Example: node 2 wins term 5. After the read index is applied, `start(5)` runs in a separate task. It
-raises an exception, which is logged, and it is called again after 0.1 s. The delay doubles up to
-30 s. When node 2 loses the leadership, the task of `start` is cancelled. After that task has ended,
-`stop(5)` is called. `close` and the stop of the node end a leadership in the same way.
-
-Invariants:
-
-- The calls of `start` and `stop` never overlap.
-- `start` is not called again in a term in which it has returned.
-- `stop` is called once for each term in which `start` was called. A cancellation does not
-  interrupt it.
-- An exception of a callback does not stop the node. `status` names a failed or slow callback.
-"""
-
-
-#: Seconds before `start` is called again after an exception. The delay doubles with each failure.
-_MIN_DELAY: Final = 0.1
-_MAX_DELAY: Final = 30.0
-#: Called with the term in which this node leads. A coroutine function runs as a task.
-LeaderCallback = Callable[[int], Awaitable[object] | None]
 
 
 class LeaderTask:

@@ -1,4 +1,16 @@
-"""Follows the state of a node: `Wait`, `Watch`, and `NodeMonitor` for other threads."""
+"""Follows the state of a node: `Wait`, `Watch`, and `NodeMonitor` for other threads.
+
+`Wait` waits for a state, and `Watch` iterates over the metrics. A program gets both from `Raft`,
+and uses them on the node's event loop.
+
+The state of a node belongs to its event loop. But a health endpoint or an exporter of metrics often
+runs on another thread, and must also answer before the node starts and after it stops. So
+`NodeMonitor` runs each check on the node's event loop, and returns a `concurrent.futures.Future`.
+Without a running node, the future is finished at once: the health says why, and there is no report.
+
+A monitor can be older than its node. For example, `Raft.open` creates the node only at its first
+use, and then calls `follow`. An exporter that was registered earlier sees the node from then on.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +28,10 @@ from raftify.settings.config import Config
 from raftify.transport.interface import Health
 from raftify.wire.report import Metrics, NodeReport, RunningState
 
-# ==================================================================================================
-"""Wait and Watch: wait for a state of a node, and follow its metrics."""
+T = TypeVar("T")
+
+_STARTING: Final = Health("", "the node is starting", "the node is starting")
+_FAILED: Final = Health(*["the node has failed to start"] * 3)
 
 
 class Wait:
@@ -124,12 +138,6 @@ class Wait:
         return await self.until(condition, what)
 
 
-def _ids(name: str, ids: object) -> list[int]:
-    wanted = cast("list[int]", as_list(name, ids))
-    check_ids(wanted)
-    return sorted(wanted)
-
-
 class Watch:
     """An asynchronous iterator over the metrics of a node; see `Raft.watch`."""
 
@@ -156,30 +164,10 @@ class Watch:
         return self._last
 
 
-# ==================================================================================================
-"""NodeMonitor: the health and the report of a node, for other threads and event loops.
-
-The state of a node belongs to its event loop. But a health endpoint or an exporter of metrics often
-runs on another thread, and must also answer before the node starts and after it stops. So the
-monitor runs each check on the node's event loop, and returns a `concurrent.futures.Future`. Without
-a running node, the future is finished at once: the health says why, and there is no report.
-
-A monitor can outlive a node. Example: an object that restarts its node creates a monitor, and calls
-`follow` after each start. An exporter keeps this one monitor, and always sees the current node.
-"""
-
-
-T = TypeVar("T")
-
-_STARTING: Final = Health("", "the node is starting", "the node is starting")
-_FAILED: Final = Health(*["the node has failed to start"] * 3)
-
-
 class NodeMonitor:
     """Reads the state of a node from any thread, also before its start and after its stop.
 
-    `serve_http` and `export_metrics` use it. It is the attribute `_monitor` of a `Raft`. A class
-    that creates its `Raft` later creates its own monitor, and calls `follow` at each start.
+    `serve_http` and `export_metrics` use it. It is the attribute `_monitor` of a `Raft`.
 
     Attributes:
         address, config: those of the node.
@@ -260,6 +248,12 @@ class NodeMonitor:
         if self._node is not None and self._node.state.has_ended():
             return self._node.readiness.read()
         return _FAILED if self.has_failed_to_start else _STARTING
+
+
+def _ids(name: str, ids: object) -> list[int]:
+    wanted = cast("list[int]", as_list(name, ids))
+    check_ids(wanted)
+    return sorted(wanted)
 
 
 def _finished(value: T) -> Future[T]:

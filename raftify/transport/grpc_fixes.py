@@ -1,4 +1,17 @@
-"""Workarounds for faults of grpcio. No other module uses a private name of that library."""
+"""Workarounds for faults of grpcio. No other module uses a private name of that library.
+
+    receive, UnaryCalls, end_stream   a cancelled read leaks its message
+    with_workarounds                  a server leaks aborted calls, and logs needless tracebacks
+    leak_server                       the stop of a server with cancelled tasks crashes
+    untraced                          the interceptors of tracing libraries break the streams
+    native_poller                     under gevent, the thread that waits for events blocks
+    reading_all_wakeups               a slow event loop stops all streams for seconds
+    direct_write_of                   a write loses the status of an ended stream
+
+Any release of grpcio can remove a private name, but a limit for its version would block its
+security fixes. So each workaround takes its name from a `PrivateName`, and does nothing if the name
+is missing. A node then starts with one warning, and a test fails.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +33,22 @@ from raftify.concurrency.forks import POLLER_FUNCTION
 from raftify.concurrency.greenlets import NativeThread, uses_gevent
 from raftify.concurrency.tasks import PromptFuture, settle
 
-# ==================================================================================================
-"""The private names of grpcio that the workarounds use.
-
-Any release of grpcio can remove such a name, but a limit for its version would block its security
-fixes. So each workaround takes its name from here, and does nothing if the name is missing. A node
-then starts with one warning, and a test fails.
-"""
-
+T = TypeVar("T")
 
 #: The compiled module of grpcio. Its logger has the same name.
 CORE_MODULE: Final = "grpc._cython.cygrpc"
 _CALL_MODULE: Final = "grpc.aio._call"
+
+#: Maximum seconds to wait for the last read of a cancelled stream. gRPC needs less than 1 ms.
+_LAST_READ_SECONDS: Final = 1.0
+
+#: True in the task of a call that a node serves.
+_IS_OWN_CALL: Final = ContextVar("is_own_call", default=False)
+
+#: The largest number of wakeups, one byte each, that one iteration reads. This is enough to empty
+#: the socket: Linux charges its buffer about 750 bytes for each write, so a buffer of the default
+#: size is full after about 280 wakeups.
+_MAX_WAKEUPS: Final = 1024
 
 
 @dataclass(slots=True)
@@ -97,28 +114,7 @@ def warn_of_missing_names(logger: logging.Logger) -> None:
         )
 
 
-# ==================================================================================================
-"""Lets a task stop waiting for a message of gRPC without leaking that message.
-
-gRPC's C core allocates each received message. gRPC's coroutine frees it after its `await`, and a
-cancellation skips that code (https://github.com/grpc/grpc/issues/43360). So if the coroutine is
-cancelled while a message arrives, that message stays in memory forever. It may have
-`Config.max_message_bytes`.
-
-Cancellations are frequent. A node cancels a read when a peer replaces its stream. A program cancels
-a call when it ends a watch or closes a client. So this module ends the call, but lets gRPC's
-coroutine run to its end:
-
-- `receive` is for the reads of a server.
-- `UnaryCalls` is for the unary calls on a channel.
-- `end_stream` is for a stream whose responses a separate task reads.
-"""
-
-
-T = TypeVar("T")
-
-#: Maximum seconds to wait for the last read of a cancelled stream. gRPC needs less than 1 ms.
-_LAST_READ_SECONDS: Final = 1.0
+# -- cancelled reads -------------------------------------------------------------------------
 
 
 async def receive(operation: Awaitable[T], waits: list[asyncio.Future[None]] | None = None) -> T:
@@ -131,6 +127,19 @@ async def receive(operation: Awaitable[T], waits: list[asyncio.Future[None]] | N
     loop than `await operation`. `asyncio.shield` needs two more for each message. A leader whose
     iterations are long would then read responses more slowly than it sends requests, and the
     responses would wait ever longer.
+
+    gRPC's C core allocates each received message. gRPC's coroutine frees it after its `await`, and
+    a cancellation skips that code (https://github.com/grpc/grpc/issues/43360). So if the coroutine
+    is cancelled while a message arrives, that message stays in memory forever. It may have
+    `Config.max_message_bytes`.
+
+    Cancellations are frequent. A node cancels a read when a peer replaces its stream. A program
+    cancels a call when it ends a watch or closes a client. So raftify ends the call, but lets
+    gRPC's coroutine run to its end:
+
+    - This function is for the reads of a server.
+    - `UnaryCalls` is for the unary calls on a channel.
+    - `end_stream` is for a stream whose responses a separate task reads.
     """
     steps = operation.__await__()
     while True:
@@ -208,27 +217,7 @@ async def end_stream(call: grpc.aio.Call, reading: asyncio.Task[None]) -> None:
         await settle(reading)
 
 
-# ==================================================================================================
-"""Workarounds for faults of gRPC's server. `with_workarounds` applies them to each handler.
-
-- gRPC keeps the exception of an aborted call in a reference cycle. The exception keeps its frames,
-  and they keep the request until the garbage collector runs, which ignores its size. So the wrapper
-  removes the frames from the exception.
-- gRPC leaks the message of a cancelled read (`transport/grpc_fixes.py`). So a handler gets a
-  context that replaces gRPC's `read`.
-- gRPC logs a traceback if a caller has left before its response. The import of this module adds a
-  filter for that traceback to gRPC's logger.
-
-A leaked message may have `Config.max_message_bytes`. Without the workarounds, a caller could
-repeat a leak until the node has no memory left.
-
-Upstream: https://github.com/grpc/grpc/issues/31570 has the traceback. No report is known about
-the leak of an aborted call.
-"""
-
-
-#: True in the task of a call that a node serves.
-_IS_OWN_CALL: Final = ContextVar("is_own_call", default=False)
+# -- servers ---------------------------------------------------------------------------------
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
@@ -249,6 +238,22 @@ def with_workarounds(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
 
     The handler must read with `context.read`. gRPC's iterator of requests has no workaround, so the
     handler gets None in its place.
+
+    It applies the workarounds for these faults of the server:
+
+    - gRPC keeps the exception of an aborted call in a reference cycle. The exception keeps its
+      frames, and they keep the request until the garbage collector runs, which ignores its size. So
+      the wrapper removes the frames from the exception.
+    - gRPC leaks the message of a cancelled read; see `receive`. So a handler gets a context that
+      replaces gRPC's `read`.
+    - gRPC logs a traceback if a caller has left before its response. The import of this module adds
+      a filter for that traceback to gRPC's logger.
+
+    A leaked message may have `Config.max_message_bytes`. Without the workarounds, a caller could
+    repeat a leak until the node has no memory left.
+
+    Upstream: https://github.com/grpc/grpc/issues/31570 has the traceback. No report is known about
+    the leak of an aborted call.
     """
 
     async def call(_requests: object, context: object) -> object:
@@ -279,11 +284,46 @@ class _Context:
         return await receive(self._context.read())
 
 
-# ==================================================================================================
-"""The poller: the one thread in which `grpc.aio` waits for the events of the process.
+def leak_server(*objects: object) -> None:
+    """Leak a server whose internal tasks were cancelled, until the process ends.
 
-Upstream: no report is known about this thread under gevent.
-"""
+    `asyncio.run` cancels all tasks when the program returns or fails. Stopping such a server
+    crashes CPython 3.11: grpc.aio's tasks are Cython coroutines, and throwing an exception into a
+    finished one reads freed memory. Freeing the server makes gRPC log errors about the closed event
+    loop.
+
+    Upstream: no report is known.
+    """
+    for item in objects:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(item))
+
+
+def is_server_task(task: asyncio.Task[object]) -> bool:
+    """Return True if `task` belongs to a `grpc.aio` server."""
+    name: str = getattr(task.get_coro(), "__qualname__", "")
+    return name == f"{SERVER_LOOP.class_name}.{SERVER_LOOP.name}"
+
+
+# -- the creation of channels and servers, and writes ----------------------------------------
+
+
+def untraced(name: str) -> Callable[..., Any]:
+    """Return the original of the function `name` of `grpc.aio`; see `FACTORIES`.
+
+    OpenTelemetry and Sentry replace the functions of `grpc.aio` that create channels and servers,
+    so that each one gets their interceptors. These interceptors break the streams of a node. For
+    example, they expect that a handler yields its responses, but a node writes them to the context
+    of the call.
+
+    The private modules that define the functions keep the originals. So it does not matter whether
+    the program installs such a library before or after it imports raftify. Nothing in `grpc.aio` is
+    changed, and the program's channels and servers stay traced.
+
+    Upstream: https://github.com/open-telemetry/opentelemetry-python-contrib/issues/3066
+    """
+    original = FACTORIES[name]
+    public: Callable[..., Any] = getattr(grpc.aio, name)
+    return getattr(original.owner(), original.name, public)
 
 
 @contextmanager
@@ -293,6 +333,8 @@ def native_poller() -> Iterator[None]:
     The first channel starts the thread that waits for gRPC's events. With gevent, that thread would
     be a greenlet that never yields. gRPC has no option for this, and its `init_gevent` covers only
     the synchronous API.
+
+    Upstream: no report is known.
     """
     if not (uses_gevent() and THREADING.exists()):
         yield
@@ -306,86 +348,29 @@ def native_poller() -> Iterator[None]:
         names[THREADING.name] = original
 
 
-# ==================================================================================================
-"""Prevents a crash at the stop of a server whose internal tasks were cancelled.
-
-Upstream: no report is known.
-"""
-
-
-def leak_server(*objects: object) -> None:
-    """Leak a server whose internal tasks were cancelled, until the process ends.
-
-    `asyncio.run` cancels all tasks when the program returns or fails. Stopping such a server
-    crashes CPython 3.11: grpc.aio's tasks are Cython coroutines, and throwing an exception into a
-    finished one reads freed memory. Freeing the server makes gRPC log errors about the closed event
-    loop.
-    """
-    for item in objects:
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(item))
-
-
-def is_server_task(task: asyncio.Task[object]) -> bool:
-    """Return True if `task` belongs to a `grpc.aio` server."""
-    name: str = getattr(task.get_coro(), "__qualname__", "")
-    return name == f"{SERVER_LOOP.class_name}.{SERVER_LOOP.name}"
-
-
-# ==================================================================================================
-"""Keeps the interceptors of tracing libraries off raftify's channels and servers.
-
-OpenTelemetry and Sentry replace the functions of `grpc.aio` that create channels and servers, so
-that each one gets their interceptors. These interceptors break the streams of a node. For example,
-they expect that a handler yields its responses, but a node writes them to the context of the call.
-
-The private modules that define the functions keep the originals. So it does not matter whether the
-program installs such a library before or after it imports raftify. This module changes nothing in
-`grpc.aio`, and the program's channels and servers stay traced.
-
-Upstream: https://github.com/open-telemetry/opentelemetry-python-contrib/issues/3066
-"""
-
-
-def untraced(name: str) -> Callable[..., Any]:
-    """Return the original of the function `name` of `grpc.aio`; see `FACTORIES`."""
-    original = FACTORIES[name]
-    public: Callable[..., Any] = getattr(grpc.aio, name)
-    return getattr(original.owner(), original.name, public)
-
-
-# ==================================================================================================
-"""Lets gRPC deliver its events to an event loop whose iterations are slow.
-
-gRPC's thread wakes the event loop by writing one byte to a socket for each event. gRPC's reader on
-the event loop takes only one byte in each iteration. If events arrive faster, the socket becomes
-full, and the thread waits until it is almost empty. That takes about 200 iterations, in which no
-call or stream of the process continues. If the program blocks each iteration for 50 ms, all streams
-stop for 10 s.
-
-gRPC has no option for this. So `channel.py` creates each channel and server inside the context
-manager `reading_all_wakeups`. It replaces `loop.add_reader` for that time, and so wraps the reader
-that gRPC registers. In each iteration, the wrapper counts the waiting bytes, and calls gRPC's
-reader once for each. After the `with` statement, the loop has its original `add_reader` again, and
-the wrapper stays in use.
-
-gRPC registers its reader only with its first object on an event loop. So the workaround has no
-effect if the program has used `grpc.aio` on that loop before. It also has none if the loop does not
-allow `add_reader` to be replaced, or if other code has replaced it already.
-
-Upstream: no report is known. https://github.com/grpc/grpc/pull/40989 describes the full socket, but
-only at the end of the event loop.
-"""
-
-
-#: The largest number of wakeups, one byte each, that one iteration reads. This is enough to empty
-#: the socket: Linux charges its buffer about 750 bytes for each write, so a buffer of the default
-#: size is full after about 280 wakeups.
-_MAX_WAKEUPS: Final = 1024
-
-
 @contextmanager
 def reading_all_wakeups() -> Iterator[None]:
-    """Wrap a reader that gRPC registers during the `with` statement. Create gRPC objects in it."""
+    """Wrap a reader that gRPC registers during the `with` statement. Create gRPC objects in it.
+
+    gRPC's thread wakes the event loop by writing one byte to a socket for each event. gRPC's reader
+    on the event loop takes only one byte in each iteration. If events arrive faster, the socket
+    becomes full, and the thread waits until it is almost empty. That takes about 200 iterations, in
+    which no call or stream of the process continues. If the program blocks each iteration for 50
+    ms, all streams stop for 10 s.
+
+    gRPC has no option for this. So each channel and server is created inside this context manager.
+    It replaces `loop.add_reader` for that time, and so wraps the reader that gRPC registers. In
+    each iteration, the wrapper counts the waiting bytes, and calls gRPC's reader once for each.
+    After the `with` statement, the loop has its original `add_reader` again, and the wrapper stays
+    in use.
+
+    gRPC registers its reader only with its first object on an event loop. So the workaround has no
+    effect if the program has used `grpc.aio` on that loop before. It also has none if the loop does
+    not allow `add_reader` to be replaced, or if other code has replaced it already.
+
+    Upstream: no report is known. https://github.com/grpc/grpc/pull/40989 describes the full socket,
+    but only at the end of the event loop.
+    """
     loop: Any = None
     with suppress(RuntimeError):
         loop = asyncio.get_running_loop()
@@ -420,17 +405,14 @@ def _read_all(source: socket.socket, read: Callable[..., object], *args: object)
             read(*args)
 
 
-# ==================================================================================================
-"""Writes to a stream without losing its status.
-
-If the other end ends a call during `call.write`, grpc.aio replaces its status by INTERNAL. Of 200
-streams that were rejected during a write, 195 lost the reason. There is no public alternative.
-
-Upstream: https://github.com/grpc/grpc/issues/36066
-"""
-
-
 def direct_write_of(call: object) -> Callable[[bytes], Awaitable[None]] | None:
-    """Return a function that writes an encoded request to `call`, or None if grpcio lacks it."""
+    """Return a function that writes an encoded request to `call`, or None if grpcio lacks it.
+
+    If the other end ends a call during `call.write`, grpc.aio replaces its status by INTERNAL. Of
+    200 streams that were rejected during a write, 195 lost the reason. There is no public
+    alternative.
+
+    Upstream: https://github.com/grpc/grpc/issues/36066
+    """
     core_call = getattr(call, CORE_CALL.name, None)
     return getattr(core_call, SEND.name, None)

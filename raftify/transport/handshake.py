@@ -19,10 +19,10 @@ node 1 cannot replay it at node 3. The proofs do not protect against a member, b
 knows the store ids and can compute each proof.
 
 This module writes and reads the metadata, computes the proofs, and checks the feature levels and
-the target of a client's call. `node/calls/from_peers.py` checks the cluster and the target node
-in the handshake of a peer. `node/calls/from_peers.py` decides whether to believe the proofs.
-The metadata also says whether a call may be forwarded to the leader (`wants_forwarding`), and how
-large a message may be (`negotiated_message_bytes`).
+the target of a client's call. `node/calls/from_peers.py` checks the cluster and the target node in
+the handshake of a peer, and decides whether to believe the proofs. The metadata also says whether a
+call may be forwarded to the leader (`wants_forwarding`), and how large a message may be
+(`negotiated_message_bytes`).
 
 Invariants, after `check_messages` or `check_snapshot` has passed:
 
@@ -86,6 +86,8 @@ LAST_REQUEST_KEY: Final = "raftify-last-request-id"
 #: Longer proofs are cut. A node stores the first proof of a member whose store id is not in the
 #: membership yet, so the caller must not choose the size.
 _MAX_PROOF_LENGTH: Final = 256
+
+_NOT_IN_A_BATCH: Final = LOCAL_MESSAGE_TYPES | {MessageType.SNAPSHOT}
 
 
 def sender_proof(store_id: str, from_id: int, to_id: int) -> str:
@@ -318,9 +320,6 @@ def _number(fields: dict[str, str], key: str) -> int:
     if not (text.isascii() and text.isdigit()) or int(text[:20]) >= 1 << 64 or len(text) > 20:
         raise PeerRejected(f"{key} is {text[:40]!r}, which is not a valid number")
     return int(text)
-
-
-_NOT_IN_A_BATCH: Final = LOCAL_MESSAGE_TYPES | {MessageType.SNAPSHOT}
 
 
 def check_messages(messages: Sequence[Message], handshake: Handshake, *, to_id: int) -> None:

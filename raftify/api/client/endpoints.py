@@ -81,37 +81,6 @@ RETIREMENT: Final = 60.0
 _NO_ANSWER: Final = "no answer: the machine is down or slow, or a firewall drops the packets"
 
 
-class Connect(Protocol):
-    """Opens a connection to a node; see `raftify.transport.connect`."""
-
-    def __call__(
-        self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
-    ) -> RemoteNode: ...
-
-
-@dataclass(frozen=True, slots=True)
-class _Answer:
-    """The last answer or error of an address. `when` is a time of the event loop."""
-
-    when: float
-    text: str
-    error: RaftifyError | None
-
-
-@dataclass(slots=True)
-class CallCount:
-    """The numbers of started and of ended calls to the leader, in one event loop.
-
-    An event loop can end without cancelling a call. That call ends when Python frees its coroutine,
-    perhaps while the client uses the next event loop. So each event loop has a separate object.
-    """
-
-    started: int = 0
-    ended: int = 0
-    #: The task `_watch` runs for these calls.
-    is_watched: bool = False
-
-
 class EndpointTracker:
     """The addresses and the connections of one client. All calls of the client share them."""
 
@@ -727,39 +696,22 @@ class EndpointTracker:
         await _close_all(nodes)
 
 
-async def _close_all(nodes: Iterable[RemoteNode]) -> None:
-    await asyncio.gather(*(node.close() for node in nodes))
-
-
-def _readable(address: str) -> tuple[str, ...]:
-    """Return `address` in a tuple, or an empty tuple if it is not a valid address."""
-    try:
-        return (Address.parse(address),)
-    except ConfigError:
-        return ()
-
-
-# ==================================================================================================
-"""KnownCluster: the cluster to which a client belongs, and its newest known membership.
-
-An address can lead to a node of another cluster, for example after a machine was set up again. The
-client must not send its calls to that node. But it must follow a recovery or a restore, which gives
-the cluster a new unique id.
-
-Invariants:
-
-- The client belongs to the cluster of the first member that names a leader, and has the wanted
-  `cluster_id` if one was given. An answer without a leader does not decide, because it can come
-  from a node that has lost its disk. The client sends the name and the unique id of its cluster
-  with each later call, and nodes of other clusters reject the call.
-- The client changes only to a *successor* that has a leader, if a search finds no member of the
-  current cluster. A successor was recovered or restored from the client's cluster, or from a common
-  ancestor and with a higher term.
-"""
-
-
 class KnownCluster:
     """The cluster of one client. Only its methods change its attributes.
+
+    An address can lead to a node of another cluster, for example after a machine was set up again.
+    The client must not send its calls to that node. But it must follow a recovery or a restore,
+    which gives the cluster a new unique id.
+
+    Invariants:
+
+    - The client belongs to the cluster of the first member that names a leader, and has the wanted
+      `cluster_id` if one was given. An answer without a leader does not decide, because it can come
+      from a node that has lost its disk. The client sends the name and the unique id of its cluster
+      with each later call, and nodes of other clusters reject the call.
+    - The client changes only to a *successor* that has a leader, if a search finds no member of the
+      current cluster. A successor was recovered or restored from the client's cluster, or from a
+      common ancestor and with a higher term.
 
     Attributes:
         name: the `cluster_id`, or "" while any name is accepted.
@@ -837,3 +789,46 @@ class KnownCluster:
         self._term = self.successor.term
         self.successor = None
         return True
+
+
+class Connect(Protocol):
+    """Opens a connection to a node; see `raftify.transport.connect`."""
+
+    def __call__(
+        self, address: str, config: Config, *, cluster_id: str = "", to_id: int = 0
+    ) -> RemoteNode: ...
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    """The last answer or error of an address. `when` is a time of the event loop."""
+
+    when: float
+    text: str
+    error: RaftifyError | None
+
+
+@dataclass(slots=True)
+class CallCount:
+    """The numbers of started and of ended calls to the leader, in one event loop.
+
+    An event loop can end without cancelling a call. That call ends when Python frees its coroutine,
+    perhaps while the client uses the next event loop. So each event loop has a separate object.
+    """
+
+    started: int = 0
+    ended: int = 0
+    #: The task `_watch` runs for these calls.
+    is_watched: bool = False
+
+
+async def _close_all(nodes: Iterable[RemoteNode]) -> None:
+    await asyncio.gather(*(node.close() for node in nodes))
+
+
+def _readable(address: str) -> tuple[str, ...]:
+    """Return `address` in a tuple, or an empty tuple if it is not a valid address."""
+    try:
+        return (Address.parse(address),)
+    except ConfigError:
+        return ()

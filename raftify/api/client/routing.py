@@ -1,12 +1,24 @@
-"""Sends each call of a client to a member that can answer it."""
+"""Sends each call of a client to a member that can answer it.
+
+`EndpointTracker` knows the members and the leader. Each class here uses it for one kind of call,
+and decides what follows a failure:
+
+    LeaderCall        a request for the leader, with its repetitions
+    ClientProposals   the proposals, which must also keep their order
+    ConfirmedReads    one attempt of a linearizable query at the leader
+    SpreadReads       with `spread_reads`: a linearizable query at a random member
+    StaleReads        a stale query at any member
+
+`RaftServiceClient` has one `LeaderCall` for each request, and one object of each other class.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
-import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from random import Random
 from typing import Final, TypeVar
 
@@ -30,43 +42,12 @@ from raftify.errors import (
 from raftify.errors.effects import has_used_timeout, name_timeout, naming_timeout, timed_out
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import IN_TIME
-from raftify.transport.call_window import Call
 from raftify.transport.interface import NodeApi, RemoteNode
-from raftify.transport.ordered_calls import OrderedCalls
+from raftify.transport.ordered_calls import Call, OrderedCalls
 from raftify.transport.run import Outcome
+from raftify.wire.records import Confirmation
 
-# ==================================================================================================
-"""LeaderCall: sends one request to the leader, and repeats it until its deadline if that is safe.
-
-The leader can change during a call. `EndpointTracker` finds the leader, and this module decides
-what follows a failed attempt:
-
-- The attempt certainly had no effect, and the cause can be temporary, as with NotLeader,
-  PeerUnreachable or Overloaded. The request is repeated after a growing random delay.
-- The outcome is unknown. A change of the cluster fails with OutcomeUnknown, because it could take
-  effect twice. Only a request that is marked as repeatable, such as a read, is sent again.
-- The caller gets any other error at once, for example RejectEntry or ProposalTooLarge.
-
-For example, node 1 answers NotLeader and names node 2. The call tries node 2 at once. If node 2
-names node 1, the call waits, and then lets the tracker search for the leader.
-
-The tracker can report that the leader is silent: it does not answer, but may only be slow. A call
-then waits a quarter of its timeout for another leader, before it tries the silent one. It keeps
-waiting if a member says that it has no leader.
-
-At the deadline, the error depends on the last attempt. It is Overloaded or LeaderTransferring if
-the leader has answered so, DeadlineExceeded after an unknown outcome, and otherwise NoLeader. If
-all addresses reject the client, the call fails before its deadline.
-
-Proposals must keep their order. So `ClientProposals` uses only the single steps of this class.
-
-Invariants:
-
-- A request that is not repeatable is never sent again after an attempt that may have had an effect.
-- All attempts, searches and waits share one deadline.
-- An error never has the text of another request's error, which can quote another user's data.
-"""
-
+T = TypeVar("T")
 
 #: The longest retry delay in seconds while there is no leader, in the first seconds of a call.
 #: The delay is short, because it adds to the failover time that the caller sees.
@@ -75,36 +56,76 @@ _ELECTION_SECONDS: Final = 3.0
 #: The part of its timeout for which a new call avoids a silent leader and waits for another one.
 #: It waits longer if a member has reported that it has no leader.
 _SILENT_SHARE: Final = 0.25
-
-T = TypeVar("T")
 #: Sends a request to a node, with the remaining time in seconds.
 NodeRequest = Callable[[RemoteNode, float], Awaitable[T]]
 #: A client waits until an overloaded leader has capacity. After the other two errors, another
 #: address may accept the request.
 _REPEATED_BY_CLIENTS: Final = (Overloaded, PeerRejected, NodeStopped)
 
+#: After these seconds without a call, the client asks for a new index. Meanwhile a member can have
+#: restarted, and would not remember the entries since the old index.
+_INDEX_SECONDS: Final = 5.0
 
-def record_error(endpoints: EndpointTracker, error: RaftifyError, address: str) -> bool:
-    """Tell the tracker of a failed attempt. Return True if it had no effect, and is temporary."""
-    is_temporary = is_retryable(error) or isinstance(error, _REPEATED_BY_CLIENTS)
-    # Any other error concerns only its request, so the tracker does not record it.
-    if address and (is_temporary or isinstance(error, OutcomeUnknown)):
-        endpoints.record_failed_request(address, error)
-        if isinstance(error, NodeStopped) or error._reason is ErrorReason.NODE_STOPPED:
-            endpoints.mark_stopping(address)
-        if isinstance(error, DeadlineExceeded):
-            endpoints.mark_silent(address)  # calls with more time can still wait for this node
-        # A node that drops a proposal, for example because it is overloaded, still leads.
-        elif not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
-            endpoints.forget_leader(address)
-    return is_temporary
+#: Seconds after which `SpreadReads` chooses a member again.
+SPREAD_PERIOD: Final = 10.0
+#: A member has these seconds for a read, or `_SLOWER` times as long as the leader has needed.
+MIN_READ_PATIENCE: Final = 0.05
+_SLOWER: Final = 3
+#: The limit for those seconds, because the time that the leader has needed can include an election.
+_MAX_READ_PATIENCE: Final = 1.0
+
+#: Seconds for which `StaleReads` tries a failed address after all others.
+_AVOID_SECONDS: Final = 10.0
+#: In the first round, each wait for a silent member takes at most this part of the timeout.
+_STALE_SILENT_SHARE: Final = 0.125
+#: These errors concern one member, so another one may answer.
+_MEMBER_ERRORS: Final = (PeerUnreachable, PeerRejected, NodeStopped, OutcomeUnknown)
+
+#: Seconds between two choices of `ConfirmedReads`. The second value applies after a failure or a
+#: change of the leader.
+CHOICE_PERIOD: Final = 10.0
+CHOICE_RETRY: Final = 1.0
+#: After the leader's answer, the followers have as long as its heartbeats have needed at the last
+#: choice, within these limits in seconds.
+MIN_ANSWER_PATIENCE: Final = 0.02
+_MAX_ANSWER_PATIENCE: Final = 0.2
+
+
+# -- calls for the leader --------------------------------------------------------------------
 
 
 class LeaderCall:
-    """One request with its retries.
+    """Sends one request to the leader, and repeats it until its deadline if that is safe.
+
+    The leader can change during a call. `EndpointTracker` finds the leader, and this class decides
+    what follows a failed attempt:
+
+    - The attempt certainly had no effect, and the cause can be temporary, as with NotLeader,
+      PeerUnreachable or Overloaded. The request is repeated after a growing random delay.
+    - The outcome is unknown. A change of the cluster fails with OutcomeUnknown, because it could
+      take effect twice. Only a request that is marked as repeatable, such as a read, is sent again.
+    - The caller gets any other error at once, for example RejectEntry or ProposalTooLarge.
+
+    For example, node 1 answers NotLeader and names node 2. The call tries node 2 at once. If node 2
+    names node 1, the call waits, and then lets the tracker search for the leader.
+
+    The tracker can report that the leader is silent: it does not answer, but may only be slow. A
+    call then waits a quarter of its timeout for another leader, before it tries the silent one. It
+    keeps waiting if a member says that it has no leader.
 
     An attempt can use all remaining time, because a slow leader would never respond within a fixed
     limit. The tracker of the endpoints replaces a silent leader.
+
+    At the deadline, the error depends on the last attempt. It is Overloaded or LeaderTransferring
+    if the leader has answered so, DeadlineExceeded after an unknown outcome, and otherwise
+    NoLeader. If all addresses reject the client, the call fails before its deadline.
+
+    Invariants:
+
+    - A request that is not repeatable is never sent again after an attempt that may have had an
+      effect.
+    - All attempts, searches and waits share one deadline.
+    - An error never has the text of another request's error, which can quote another user's data.
 
     Args:
         timeout: seconds for the whole call, from `started` (a time of the event loop).
@@ -115,7 +136,7 @@ class LeaderCall:
     def __init__(
         self,
         endpoints: EndpointTracker,
-        source: random.Random,
+        source: Random,
         *,
         timeout: float,
         started: float,
@@ -238,17 +259,27 @@ class LeaderCall:
                 )
 
 
-# ==================================================================================================
-"""ClientProposals: the proposals of a `RaftServiceClient`."""
-
-
-#: After these seconds without a call, the client asks for a new index. Meanwhile a member can have
-#: restarted, and would not remember the entries since the old index.
-_INDEX_SECONDS: Final = 5.0
+def record_error(endpoints: EndpointTracker, error: RaftifyError, address: str) -> bool:
+    """Tell the tracker of a failed attempt. Return True if it had no effect, and is temporary."""
+    is_temporary = is_retryable(error) or isinstance(error, _REPEATED_BY_CLIENTS)
+    # Any other error concerns only its request, so the tracker does not record it.
+    if address and (is_temporary or isinstance(error, OutcomeUnknown)):
+        endpoints.record_failed_request(address, error)
+        if isinstance(error, NodeStopped) or error._reason is ErrorReason.NODE_STOPPED:
+            endpoints.mark_stopping(address)
+        if isinstance(error, DeadlineExceeded):
+            endpoints.mark_silent(address)  # calls with more time can still wait for this node
+        # A node that drops a proposal, for example because it is overloaded, still leads.
+        elif not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
+            endpoints.forget_leader(address)
+    return is_temporary
 
 
 class ClientProposals(OrderedCalls):
-    """Finds the leader with `EndpointTracker`. `LeaderCall` decides about the delays."""
+    """Finds the leader with `EndpointTracker`. `LeaderCall` decides about the delays.
+
+    Proposals must keep their order. So this class uses only the single steps of `LeaderCall`.
+    """
 
     def __init__(
         self, endpoints: EndpointTracker, source: Random, new_id: Callable[[], bytes]
@@ -324,48 +355,185 @@ async def _ask_for_read_index(leader: RemoteNode, timeout: float) -> tuple[Remot
     return leader, await leader.read_index(timeout=timeout)
 
 
-# ==================================================================================================
-"""SpreadReads: sends the reads of a client to a random member; see `RaftServiceClient`.
-
-Normally the leader answers all linearizable queries. With this setting, each client chooses a
-random member for a period of ten seconds, so that many clients spread their reads over all members.
-A client uses only one member at a time, because its concurrent reads then share batches. The reads
-stay linearizable. The chosen member can be the leader, which also answers until the client has
-found a leader and chosen a member.
-
-For example, the client has chosen node 3, which lags. A read gets no response in time, and is sent
-to the leader. The limit is three times the duration of the leader's last read, but between 50 ms
-and 1 s. The leader also answers all further reads until the period ends. So a member that lags or
-fails delays only the reads that are in flight. After QueryFailed, the leader gets only this one
-read, because the member works, and its release may only lack the query.
-
-Invariants:
-
-- The member gets at most half of a read's timeout, so the leader has time to answer.
-- The caller never gets an error of a chosen follower. The leader's response or error is final.
-"""
+# -- queries ---------------------------------------------------------------------------------
 
 
-#: Seconds after which the client chooses a member again.
-PERIOD: Final = 10.0
-#: A member has these seconds for a read, or `_SLOWER` times as long as the leader has needed.
-MIN_PATIENCE: Final = 0.05
-_SLOWER: Final = 3
-#: The limit for those seconds, because the time that the leader has needed can include an election.
-_MAX_PATIENCE: Final = 1.0
+class ConfirmedReads:
+    """Makes a linearizable query in one round trip, without heartbeats.
+
+    A read needs a quorum that still has the leader's term, at a time after the start of the read.
+    The leader normally asks for that when it has got the query, which is a second round trip. Here
+    the client asks enough followers itself, while the leader answers (`wire/records.py`).
+
+    Example: node 1 leads in term 4, and the client has chosen node 3. The query names term 4 and
+    node 3, so node 1 answers at once. The client returns that answer if node 3 still has term 4.
+    Otherwise it lets node 1 prove term 4 with heartbeats, and soon chooses its followers again. It
+    repeats the query only if that fails, too, because a query can need most of its timeout.
+
+    Invariants:
+
+    - The answer to a query that names followers counts only if each has said yes, or if the leader
+      has proved the same term afterwards. So does QueryFailed.
+    - Each question leaves the client after the start of all reads that rely on it.
+    - Only the leader decides whether the followers are a quorum. So an old choice is never unsafe.
+    """
+
+    def __init__(self, endpoints: EndpointTracker) -> None:
+        self._endpoints = endpoints
+        #: The connection for which the last choice was made. None after a failure.
+        self._leader: RemoteNode | None = None
+        self._chosen_at = -math.inf
+        #: None while the leader must use heartbeats.
+        self.choice: Confirmation | None = None
+        self._unsent: _Round | None = None
+        self._patience = MIN_ANSWER_PATIENCE
+
+    async def query(self, data: bytes, leader: RemoteNode, timeout: float) -> bytes:
+        """Make one attempt of a query at `leader`."""
+        loop = asyncio.get_running_loop()
+        start = loop.time()
+        deadline = start + timeout
+        if leader is self._leader and (choice := self.choice):
+            own_round = self._join_round(choice, loop)
+            try:
+                result = await leader.query(data, timeout=timeout, confirmation=choice)
+            except QueryFailed:
+                if await self._counts(own_round, leader, deadline):
+                    raise
+            else:
+                if _all_yes(own_round.answers) or await self._counts(own_round, leader, deadline):
+                    self._choose_if_due(leader, start)
+                    return result
+            start = loop.time()
+        result = await leader.query(data, timeout=max(deadline - start, 0.001))
+        self._choose_if_due(leader, start)
+        return result
+
+    async def _counts(self, own_round: _Round, leader: RemoteNode, end: float) -> bool:
+        """Return True if the followers confirm the term, or else the heartbeats of `leader`."""
+        if await self._is_confirmed(own_round.answers, end):
+            return True
+        if self.choice is own_round.confirmation:
+            self._leader = None
+        with suppress(RaftifyError):
+            question = own_round.confirmation._replace(follower_ids=())
+            await leader.confirm(question, timeout=(end - own_round.loop.time()) / 2)
+            return True
+        return False
+
+    def _join_round(self, choice: Confirmation, loop: asyncio.AbstractEventLoop) -> _Round:
+        unsent = self._unsent
+        if unsent is None or unsent.confirmation is not choice or unsent.loop is not loop:
+            unsent = self._unsent = _Round(choice, loop)
+            loop.call_soon(self._send, unsent)
+        return unsent
+
+    def _send(self, unsent: _Round) -> None:
+        self._unsent = None
+        with suppress(RaftifyError):  # the client was closed
+            unsent.answers = self._ask(unsent.confirmation)
+
+    def _ask(self, confirmation: Confirmation) -> list[asyncio.Future[bytes]]:
+        """Ask each follower of `confirmation` whether it still has that term."""
+        endpoints = self._endpoints
+        answers = []
+        for node_id in confirmation.follower_ids:
+            follower = endpoints.node(endpoints.address_of(node_id))
+            question = Confirmation(confirmation.cluster_uid, confirmation.term, (node_id,))
+            answers.append(follower.confirm(question, timeout=PROBE_TIMEOUT))
+            answers[-1].add_done_callback(asyncio.Future.exception)  # its reads may have ended
+        return answers
+
+    async def _is_confirmed(self, answers: Sequence[asyncio.Future[bytes]], end: float) -> bool:
+        """Wait briefly for the answers, so that time remains for a repetition until `end`."""
+        if answers:
+            left = end - asyncio.get_running_loop().time()
+            await asyncio.wait(answers, timeout=min(self._patience, left / 2))
+        return _all_yes(answers)
+
+    def _choose_if_due(self, leader: RemoteNode, now: float) -> None:
+        interval = CHOICE_PERIOD if leader is self._leader else CHOICE_RETRY
+        # Another event loop can have an earlier time.
+        if abs(now - self._chosen_at) >= interval and not self._endpoints.is_closed:
+            self._leader = leader
+            self._chosen_at = now
+            self.choice = None
+            self._endpoints.start_task(f"choose followers {now}", self._choose(leader))
+
+    async def _choose(self, leader: RemoteNode) -> None:
+        """Choose the voters that say yes first, if they are faster than heartbeats."""
+        with suppress(RaftifyError):
+            view = await leader.get_peers(timeout=PROBE_TIMEOUT)
+            voters = view.membership.conf_state.voters
+            if view.leader_id != view.node_id or view.membership.conf_state.voters_outgoing:
+                return
+            self._endpoints.cluster.learn_membership(view.membership)
+            followers = tuple(each for each in voters if each != view.node_id)
+            everyone = Confirmation(view.membership.cluster_uid, view.term, followers)
+            choice = everyone._replace(follower_ids=await self._fastest(everyone, len(voters) // 2))
+            if not choice.follower_ids:
+                return
+            clock = asyncio.get_running_loop().time
+            start = clock()
+            await leader.confirm(choice._replace(follower_ids=()), timeout=PROBE_TIMEOUT)
+            self._patience = min(max(clock() - start, MIN_ANSWER_PATIENCE), _MAX_ANSWER_PATIENCE)
+            # The first question has also opened the stream, so only this one shows the speed.
+            if await self._is_confirmed(self._ask(choice), math.inf) and self._leader is leader:
+                self.choice = choice
+
+    async def _fastest(self, everyone: Confirmation, count: int) -> tuple[int, ...]:
+        """Return the first `count` followers that say yes, or none if there are fewer."""
+        asked = dict(zip(everyone.follower_ids, self._ask(everyone), strict=True))
+        while len(chosen := [i for i, answer in asked.items() if _all_yes([answer])]) < count:
+            if not (waiting := [answer for answer in asked.values() if not answer.done()]):
+                return ()
+            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        return tuple(chosen[:count])
+
+
+@dataclass(slots=True)
+class _Round:
+    """The question to the followers of `confirmation`, which the reads of one iteration share."""
+
+    confirmation: Confirmation
+    loop: asyncio.AbstractEventLoop
+    #: Empty until the question is sent.
+    answers: Sequence[asyncio.Future[bytes]] = ()
+
+
+def _all_yes(answers: Sequence[asyncio.Future[bytes]]) -> bool:
+    return bool(answers) and all(each.done() and not each.exception() for each in answers)
 
 
 class SpreadReads:
-    """The member that answers the reads of one client in the current period."""
+    """The member that answers the reads of one client in the current period.
 
-    def __init__(self, endpoints: EndpointTracker, source: random.Random) -> None:
+    Normally the leader answers all linearizable queries. With `spread_reads`, each client chooses a
+    random member for a period of ten seconds, so that many clients spread their reads over all
+    members. A client uses only one member at a time, because its concurrent reads then share
+    batches. The reads stay linearizable. The chosen member can be the leader, which also answers
+    until the client has found a leader and chosen a member.
+
+    For example, the client has chosen node 3, which lags. A read gets no response in time, and is
+    sent to the leader. The limit is three times the duration of the leader's last read, but between
+    50 ms and 1 s. The leader also answers all further reads until the period ends. So a member that
+    lags or fails delays only the reads that are in flight. After QueryFailed, the leader gets only
+    this one read, because the member works, and its release may only lack the query.
+
+    Invariants:
+
+    - The member gets at most half of a read's timeout, so the leader has time to answer.
+    - The caller never gets an error of a chosen follower. The leader's response or error is final.
+    """
+
+    def __init__(self, endpoints: EndpointTracker, source: Random) -> None:
         self._endpoints = endpoints
         self._random = source
         #: The address of the chosen member, or "" while the leader answers.
         self._address = ""
         self._chosen_at = float("-inf")
         #: The seconds that the member has for a read.
-        self._patience = MIN_PATIENCE
+        self._patience = MIN_READ_PATIENCE
 
     async def query(
         self,
@@ -376,7 +544,7 @@ class SpreadReads:
         """Return the response of the chosen member, or else that of `ask_leader`."""
         endpoints, now = self._endpoints, asyncio.get_running_loop().time
         started = endpoints.enter()
-        if endpoints.leader is not None and not 0 <= started - self._chosen_at < PERIOD:
+        if endpoints.leader is not None and not 0 <= started - self._chosen_at < SPREAD_PERIOD:
             self._address = self._random.choice(endpoints.member_addresses() or [""])
             self._chosen_at = started
         if (address := self._address) and address != endpoints.leader_address:
@@ -395,42 +563,34 @@ class SpreadReads:
             name_timeout(error, timeout)
             raise
         if has_leader:
-            self._patience = min(max(_SLOWER * (now() - asked), MIN_PATIENCE), _MAX_PATIENCE)
+            self._patience = min(
+                max(_SLOWER * (now() - asked), MIN_READ_PATIENCE), _MAX_READ_PATIENCE
+            )
         return result
 
 
-# ==================================================================================================
-"""StaleReads: sends a client's stale query to any member that can answer it.
-
-A stale read must work while machines are down, so it cannot depend on one address or on a leader.
-The client tries the addresses that it was given, in their order, and then the other members. An
-address that has failed comes last for the next ten seconds, so it delays only a few reads.
-
-A machine that is down sends no error, and a slow query looks the same at first. For example, node 1
-has not answered after 1 s. The client asks it for its view of the cluster. If node 1 answers that
-question, it works, and the client continues to wait. Otherwise the query goes to node 2. If no
-member answers, the next round waits twice as long, so a slow network is no obstacle.
-
-Invariants:
-
-- Before the client knows its cluster, it sends a query only to a node whose view it has accepted,
-  and after a search for a cluster that has a leader.
-- An error of the query itself, such as QueryFailed, is final. No other member runs that query.
-"""
-
-
-#: Seconds for which an address that has failed is tried after all others.
-_AVOID_SECONDS: Final = 10.0
-#: In the first round, each wait for a silent member takes at most this part of the timeout.
-_STALE_SILENT_SHARE: Final = 0.125
-#: These errors concern one member, so another one may answer.
-_MEMBER_ERRORS: Final = (PeerUnreachable, PeerRejected, NodeStopped, OutcomeUnknown)
-
-
 class StaleReads:
-    """Chooses the member for each stale query of one client."""
+    """Chooses the member for each stale query of one client.
 
-    def __init__(self, endpoints: EndpointTracker, source: random.Random) -> None:
+    A stale read must work while machines are down, so it cannot depend on one address or on a
+    leader. The client tries the addresses that it was given, in their order, and then the other
+    members. An address that has failed comes last for the next ten seconds, so it delays only a few
+    reads.
+
+    A machine that is down sends no error, and a slow query looks the same at first. For example,
+    node 1 has not answered after 1 s. The client asks it for its view of the cluster. If node 1
+    answers that question, it works, and the client continues to wait. Otherwise the query goes to
+    node 2. If no member answers, the next round waits twice as long, so a slow network is no
+    obstacle.
+
+    Invariants:
+
+    - Before the client knows its cluster, it sends a query only to a node whose view it has
+      accepted, and after a search for a cluster that has a leader.
+    - An error of the query itself, such as QueryFailed, is final. No other member runs that query.
+    """
+
+    def __init__(self, endpoints: EndpointTracker, source: Random) -> None:
         self._endpoints = endpoints
         self._random = source
         #: By address: the time of the event loop at its last failure.

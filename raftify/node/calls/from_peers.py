@@ -1,30 +1,13 @@
-"""PeerHandlers: the side of a node that its transport calls.
+"""The side of a node that its transport calls: handshakes, messages and reports.
 
-A peer identifies itself with a handshake, which the transport passes to this class. The class
-checks the cluster, the receiver's id, a removal of the sender, and the sender's proof of membership
-(`Authenticator`). The transport has checked the feature level before. The class records the address
-of an accepted peer and, if the peer is in the local membership, its release. It queues the
-messages of peers for `ReadyLoop`, and also the transport's reports about unreachable peers and sent
-snapshots. It also gives the transport access to other parts of the node: `ClientHandlers` and
-`LeaderClient` for requests, the files of snapshots, and the health checks.
+A peer identifies itself with a handshake, which the transport passes to `PeerHandlers`. That class
+checks the cluster, the receiver's id and a removal of the sender. `Authenticator` checks the
+sender's proof of membership. The transport has checked the feature level before.
 
-It also handles the opposite case: a peer rejects this node. NodeRemoved and StoreIdMismatch (the
-cluster knows this id with another disk) mean that this node must stop, but a single peer can be
-wrong. So the node stops when more than half of the other voters have rejected it since its start.
-For StoreIdMismatch, the learners count, too. One answer is enough if it confirms that a quorum has
-persisted the removal, or if this node knows no other member; see `report_rejected`.
-
-Example: node 3 of five voters was removed while it was stopped, and now restarts. Node 1 answers
-NodeRemoved. Node 3 logs it, and contacts the other members. When three of the four other voters
-have rejected it, it stops.
-
-Invariants:
-
-- A new node that still looks for its cluster accepts no handshake.
-- `Discovery` gets the address of each caller that belongs to another cluster with the same name.
-- Other rejections than these two are only logged. If the node has a membership, the two count only
-  with the proof of a member.
-- An unchanged rejection of a peer is logged at most once in 30 s, except at the debug level.
+`PeerHandlers` records the address of an accepted peer and, if the peer is in the local membership,
+its release. It queues the messages of peers for `ReadyLoop`, and also the transport's reports about
+unreachable peers and sent snapshots. It also gives the transport access to other parts of the node:
+`ClientHandlers` and `LeaderClient` for requests, the files of snapshots, and the health checks.
 """
 
 from __future__ import annotations
@@ -73,6 +56,25 @@ _REPEAT_INTERVAL: Final = 30.0
 
 class PeerHandlers:
     """Implements `PeerApi`, which describes the methods.
+
+    A peer can also reject this node. NodeRemoved and StoreIdMismatch (the cluster knows this id
+    with another disk) mean that this node must stop, but a single peer can be wrong. So the node
+    stops when more than half of the other voters have rejected it since its start. For
+    StoreIdMismatch, the learners count, too. One answer is enough if it confirms that a quorum has
+    persisted the removal, or if this node knows no other member; see `report_rejected`.
+
+    Example: node 3 of five voters was removed while it was stopped, and now restarts. Node 1
+    answers NodeRemoved. Node 3 logs it, and contacts the other members. When three of the four
+    other voters have rejected it, it stops.
+
+    Invariants:
+
+    - A new node that still looks for its cluster accepts no handshake.
+    - `Discovery` gets the address of each caller that belongs to another cluster with the same
+      name.
+    - Other rejections than these two are only logged. If the node has a membership, the two count
+      only with the proof of a member.
+    - An unchanged rejection of a peer is logged at most once in 30 s, except at the debug level.
 
     Args:
         on_rejected: is called when the cluster has rejected this node permanently; see
@@ -281,46 +283,44 @@ class PeerHandlers:
         return self._storage.open_snapshot(snapshot)
 
 
-# ==================================================================================================
-"""Authenticator: proves this node's identity to peers, and verifies theirs.
-
-A forged Raft message could depose the leader or replace the log. So a sender proves its membership
-in its handshake. The secret is a *store id*, a random id that is created with each data directory
-and stored in the membership. A proof is an HMAC with a store id as its key. The local membership
-alone cannot decide, because it may be old: a node must also accept a leader that it does not know
-yet (thesis section 4.1). See the decision "Proof of membership".
-
-Example: node 1 knows the members 1, 2 and 3. Node 2 proves the store id that the membership has for
-node 2. Any other proof is rejected with StoreIdMismatch, because node 1 cannot tell a replaced disk
-from an attacker. Node 4 was added while node 1 was stopped, so node 1 cannot check its store id.
-Node 4 proves the store id of node 1 instead. If the membership has no store id for a member yet,
-the first proof in the name of that member is trusted and saved, and later proofs must be equal.
-
-`PeerHandlers` checks the other parts of a handshake, such as the cluster and a removal of the
-sender. This class has these further duties:
-
-- It creates the handshakes of this node.
-- It refuses machines that are blocked and no longer members.
-- `identify` gives a role to the caller of an RPC. The valid handshake of a known member gives the
-  role of a member. The certificate of a member's machine, without a handshake, gives that of an
-  administrator.
-- It signs the rejections NodeRemoved and StoreIdMismatch, and checks those of peers, because they
-  can stop a node. A node without a membership cannot check them, and believes them.
-
-Invariants:
-
-- With `TlsConfig.node_name`, each sender also needs a member certificate. If the membership has a
-  name for the sender, the certificate must have that name.
-- A node that has a leader accepts no unknown sender except that leader.
-- An unknown sender needs no proof in two cases: this node's membership lists this node without a
-  store id, or this node has not applied its addition and `StartState.expects_proof` is not set.
-- An accepted unknown sender can send Raft messages, but `identify` rejects its handshake.
-- The cached handshakes and checks are dropped when the membership or this node's identity changes.
-"""
-
-
 class Authenticator:
-    """Decides whether a caller belongs to this cluster.
+    """Proves this node's identity to peers, and verifies theirs.
+
+    A forged Raft message could depose the leader or replace the log. So a sender proves its
+    membership in its handshake. The secret is a *store id*, a random id that is created with each
+    data directory and stored in the membership. A proof is an HMAC with a store id as its key. The
+    local membership alone cannot decide, because it may be old: a node must also accept a leader
+    that it does not know yet (thesis section 4.1). See the decision "Proof of membership".
+
+    Example: node 1 knows the members 1, 2 and 3. Node 2 proves the store id that the membership has
+    for node 2. Any other proof is rejected with StoreIdMismatch, because node 1 cannot tell a
+    replaced disk from an attacker. Node 4 was added while node 1 was stopped, so node 1 cannot
+    check its store id. Node 4 proves the store id of node 1 instead. If the membership has no store
+    id for a member yet, the first proof in the name of that member is trusted and saved, and later
+    proofs must be equal.
+
+    `PeerHandlers` checks the other parts of a handshake, such as the cluster and a removal of the
+    sender. This class has these further duties:
+
+    - It creates the handshakes of this node.
+    - It refuses machines that are blocked and no longer members.
+    - `identify` gives a role to the caller of an RPC. The valid handshake of a known member gives
+      the role of a member. The certificate of a member's machine, without a handshake, gives that
+      of an administrator.
+    - It signs the rejections NodeRemoved and StoreIdMismatch, and checks those of peers, because
+      they can stop a node. A node without a membership cannot check them, and believes them.
+
+    Invariants:
+
+    - With `TlsConfig.node_name`, each sender also needs a member certificate. If the membership has
+      a name for the sender, the certificate must have that name.
+    - A node that has a leader accepts no unknown sender except that leader.
+    - An unknown sender needs no proof in two cases: this node's membership lists this node without
+      a store id, or this node has not applied its addition and `StartState.expects_proof` is not
+      set.
+    - An accepted unknown sender can send Raft messages, but `identify` rejects its handshake.
+    - The cached handshakes and checks are dropped when the membership or this node's identity
+      changes.
 
     Args:
         has_leader: returns True while this node leads or is in contact with a leader.

@@ -22,9 +22,8 @@ from raftify.errors import (
 from raftify.errors.effects import outcome_of
 from raftify.node.members.leader_calls import LeaderClient
 from raftify.node.shared.context import NodeContext
-from raftify.transport.call_window import Call
 from raftify.transport.interface import NodeApi
-from raftify.transport.ordered_calls import OrderedCalls
+from raftify.transport.ordered_calls import Call, OrderedCalls
 from raftify.transport.run import Outcome, are_results
 
 _WHAT: Final = "the proposal"

@@ -1,4 +1,34 @@
-"""The server side of the proposal stream and of the query stream."""
+"""The server side of the proposal stream and of the query stream.
+
+`ProposeHandler` serves ProposeStream, which carries the writes of one caller. Its subclass
+`QueryHandler` serves QueryStream, with the same batches, tasks and flow control.
+
+A unary call for each proposal would cost a task and a gRPC call for each entry. So a client, or a
+member that forwards, sends batches on one stream. Each item has a request id and a run of
+proposals. One task reads the batches and passes each run to the node, which answers it. If
+`server.py` gives the handler a `LeaderApi`, the items go through it, so that a follower forwards
+them to the leader. A second task sends the results with their request ids.
+
+An item is passed on only when the stream's `Window` has room (`admission.py`). For example, a batch
+has more items than the window. Its last items wait until the first results are sent, and the next
+batch stays unread. While the caller reads slowly, the second task waits between two messages
+(`connection/pacing.py`).
+
+Invariants of the proposal stream:
+
+- Items are passed on in the order of the stream. Results can have another order.
+- An item is a run (`transport/run.py`). Each of its proposals counts for the window, and gets one
+  result or one error, unless the stream ends first.
+- The wait for the window counts for the timeout of an item. An item whose timeout ends there is
+  not passed on, and fails with Overloaded.
+- A result that is too large for a message becomes ResultLost. A dropped one becomes OutcomeUnknown,
+  so a caller with a tag asks for it again.
+- The end of the stream cancels no proposal.
+- After `finish`, no item is passed on. The status of the stream names `last_request_id`, so the
+  caller can send the later items to another node.
+- The id in the tag of a client includes its verified name. Only a member can send an item in the
+  name of another caller.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +54,8 @@ from raftify.errors import (
 )
 from raftify.errors.effects import interrupted_by
 from raftify.transport.authorization import name_in_tags
-from raftify.transport.connection.channel import Pacer, Receipts, max_payload_bytes
+from raftify.transport.connection.channel import max_payload_bytes
+from raftify.transport.connection.pacing import Pacer, Receipts
 from raftify.transport.incoming.admission import RESULT_DROPPED, CallLimits, Window, decode_request
 from raftify.transport.interface import LeaderApi, NodeApi, VerifiedCaller
 from raftify.transport.latency import Calls
@@ -42,37 +73,6 @@ from raftify.wire.codec import error_to_wire
 from raftify.wire.records import Confirmation, decode_confirmation
 from raftify.wire.tags import tag_of
 
-# ==================================================================================================
-"""ProposeHandler: the server side of ProposeStream, which carries the writes of one caller.
-
-A unary call for each proposal would cost a task and a gRPC call for each entry. So a client, or a
-member that forwards, sends batches on one stream. Each item has a request id and a run of
-proposals. One task reads the batches and passes each run to the node, which answers it. If
-`server.py` gives the handler a `LeaderApi`, the items go through it, so that a follower forwards
-them to the leader. A second task sends the results with their request ids.
-
-An item is passed on only when the stream's `Window` has room (`limits.py`). For example, a batch
-has more items than the window. Its last items wait until the first results are sent, and the next
-batch stays unread. While the caller reads slowly, the second task waits between two messages
-(`connection/pacing.py`).
-
-Invariants:
-
-- Items are passed on in the order of the stream. Results can have another order.
-- An item is a run (`transport/run.py`). Each of its proposals counts for the window, and gets one
-  result or one error, unless the stream ends first.
-- The wait for the window counts for the timeout of an item. An item whose timeout ends there is
-  not passed on, and fails with Overloaded.
-- A result that is too large for a message becomes ResultLost. A dropped one becomes OutcomeUnknown,
-  so a caller with a tag asks for it again.
-- The end of the stream cancels no proposal.
-- After `finish`, no item is passed on. The status of the stream names `last_request_id`, so the
-  caller can send the later items to another node.
-- The id in the tag of a client includes its verified name. Only a member can send an item in the
-  name of another caller.
-"""
-
-
 #: A result of at most this size is never dropped.
 _SMALL_BYTES: Final = 16 << 10
 #: The bytes of the results in one message, unless a single result is larger.
@@ -87,14 +87,7 @@ _WAITED_TOO_LONG: Final = (
     "the call waited behind earlier calls of its client until its deadline: send fewer at a time"
 )
 
-
-@dataclass(slots=True, eq=False)
-class _Item:
-    """An item that was passed on. `left` of its proposals have no outcome yet."""
-
-    request_id: int
-    left: int
-    size: int
+_Read = Callable[[NodeApi, bytes, float, Confirmation | None], Awaitable[bytes]]
 
 
 class ProposeHandler:
@@ -382,38 +375,23 @@ class ProposeHandler:
         return message
 
 
-def _failed(error: RaftifyError) -> asyncio.Future[bytes]:
-    future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-    future.set_exception(error)
-    return future
-
-
-# ==================================================================================================
-"""QueryHandler: the server side of QueryStream, which carries the reads of one caller.
-
-The stream has the same batches, tasks and flow control as the stream of proposals; read
-`propose_server.py` first. An item is a query, a request for a read index, or the question for a
-`Confirmation`. This node answers that question, and a `stale` or `local` query. Other reads need
-the leader: a member forwards them for a client that wants this, and otherwise answers only if it
-leads.
-
-A small query can have a large result, so the window has fewer items.
-
-Invariants:
-
-- The stream never proposes, so a read-only client may open it.
-- A result that is too large for a message fails with QueryFailed. An unexpected exception is
-  logged, and the caller does not get its text.
-- A dropped result becomes Overloaded, so the caller can repeat the read.
-- The end of the stream cancels its reads.
-"""
-
-
-_Read = Callable[[NodeApi, bytes, float, Confirmation | None], Awaitable[bytes]]
-
-
 class QueryHandler(ProposeHandler):
-    """Serves one stream of reads."""
+    """Serves one stream of reads.
+
+    An item is a query, a request for a read index, or the question for a `Confirmation`. This node
+    answers that question, and a `stale` or `local` query. Other reads need the leader: a member
+    forwards them for a client that wants this, and otherwise answers only if it leads.
+
+    A small query can have a large result, so the window has fewer items.
+
+    Invariants:
+
+    - The stream never proposes, so a read-only client may open it.
+    - A result that is too large for a message fails with QueryFailed. An unexpected exception is
+      logged, and the caller does not get its text.
+    - A dropped result becomes Overloaded, so the caller can repeat the read.
+    - The end of the stream cancels its reads.
+    """
 
     NAME = "QueryStream"
     WINDOW = 256
@@ -465,6 +443,21 @@ class QueryHandler(ProposeHandler):
         if self._window.drops_large_results:
             return Overloaded("too many unread responses wait on this stream: read faster")
         return result
+
+
+@dataclass(slots=True, eq=False)
+class _Item:
+    """An item that was passed on. `left` of its proposals have no outcome yet."""
+
+    request_id: int
+    left: int
+    size: int
+
+
+def _failed(error: RaftifyError) -> asyncio.Future[bytes]:
+    future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    future.set_exception(error)
+    return future
 
 
 def _query(

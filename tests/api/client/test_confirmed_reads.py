@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from raftify import RejectEntry
-from raftify.api.client.confirmed_reads import MIN_PATIENCE, PERIOD, RETRY
+from raftify.api.client.routing import CHOICE_PERIOD, CHOICE_RETRY, MIN_ANSWER_PATIENCE
 from raftify.core.raw_node import RawNode
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import DeadlineExceeded, NoLeader, NotLeader
@@ -131,9 +131,9 @@ async def test_a_bad_follower_delays_only_one_read_briefly(cluster, fault):
     times = []
     for _ in range(40):
         times.append(await seconds_of(cluster, client.query(b"")))
-        await asyncio.sleep(RETRY / 10)
-    assert times[0] < 2 * MIN_PATIENCE
-    assert max(times[1:]) < MIN_PATIENCE
+        await asyncio.sleep(CHOICE_RETRY / 10)
+    assert times[0] < 2 * MIN_ANSWER_PATIENCE
+    assert max(times[1:]) < MIN_ANSWER_PATIENCE
     assert fault == "all slow" or confirming(cluster, client) is not node
     cluster.heal()
 
@@ -265,7 +265,7 @@ async def test_a_removed_follower_does_not_count_and_is_replaced(cluster):
     with spy(RawNode, "read_index") as rounds:
         assert await client.query(b"") == b"old"
     assert rounds.call_count == 1
-    await asyncio.sleep(PERIOD)
+    await asyncio.sleep(CHOICE_PERIOD)
     await client.query(b"")
     await asyncio.sleep(0.1)
     assert confirming(cluster, client) is not node

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from raftify.api.client.client import RaftServiceClient
-from raftify.api.client.routing import MIN_PATIENCE, PERIOD, SpreadReads
+from raftify.api.client.routing import MIN_READ_PATIENCE, SPREAD_PERIOD, SpreadReads
 from raftify.errors import QueryFailed
 from raftify.node.apply.reads import MachineReads
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
@@ -96,7 +96,7 @@ async def test_clients_spread_their_reads_over_all_members(
         for number in range(1, 9):
             await client.propose(b"%d" % number)
             assert len((await client.query(b"")).split()) == number
-            await asyncio.sleep(PERIOD)
+            await asyncio.sleep(SPREAD_PERIOD)
     assert all(node.machine.queries for node in cluster.running())
 
 
@@ -126,8 +126,8 @@ async def test_the_leader_replaces_a_bad_member(
             start = cluster.now
             assert await client.query(b"") == b"a b"
             durations.append(cluster.now - start)
-    assert durations[0] < 2 * MIN_PATIENCE
-    assert max(durations[1:]) < MIN_PATIENCE
+    assert durations[0] < 2 * MIN_READ_PATIENCE
+    assert max(durations[1:]) < MIN_READ_PATIENCE
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ import pytest
 
 from raftify.settings.config import Config
 from raftify.transport import connect
-from raftify.transport.connection.channel import Pacer, Receipts
+from raftify.transport.connection.pacing import Pacer, Receipts
 from raftify.transport.incoming.call_streams import ProposeHandler
 from raftify.transport.outgoing.call_streams import ProposalStream
 from raftify.wire import raft_service_pb2 as pb
