@@ -17,7 +17,7 @@ it.
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from inspect import iscoroutinefunction
 from types import ModuleType, SimpleNamespace, UnionType
@@ -330,16 +330,6 @@ def decode_result(request: object, response: bytes) -> Any:
         return codec_of(kind).decode(response)
     except Exception as error:  # `__post_init__` of the result can raise any class
         raise wrong_result(request, error) from error
-
-
-async def decoded(request: AbstractLogEntry[Result] | bytes, call: Awaitable[bytes]) -> Result:
-    """Await `call`, which sends `request`, and return the result; see `decode_result`."""
-    try:
-        result: Result = decode_result(request, await call)
-    except LocalApplyPending as error:
-        error.result = decode_result(request, error.result)
-        raise
-    return result
 
 
 def decode_results(requests: Sequence[object], outcomes: list[Any]) -> None:
