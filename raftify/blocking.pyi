@@ -4,15 +4,12 @@ import os
 from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from random import Random
-from typing import Any, Generic, Literal, NoReturn, Self, overload
+from typing import Generic, Literal, NoReturn, Self, overload
 
 from raftify.api.calls import T
-from raftify.api.client.membership import Members, MembershipChanges
-from raftify.api.lifetime import LeaderCallback
-from raftify.api.watch import NodeMonitor
+from raftify.api.client.membership import Members
 from raftify.core.types import ConfChangeTransition, ConfChangeV2
 from raftify.errors import RaftifyError
-from raftify.node.node import RaftNode
 from raftify.node.shared.state import RuntimeConfig
 from raftify.node.status.report import EntryDecoder
 from raftify.settings.config import Config
@@ -23,7 +20,6 @@ from raftify.state_machine.entries import Result
 from raftify.storage.interface import StableStorage
 from raftify.storage.key_value import Backend
 from raftify.transport.custom.remote import Network
-from raftify.transport.interface import Transport
 from raftify.wire.raft_service_pb2 import ProposeArgs
 from raftify.wire.report import Metrics, NodeReport
 
@@ -39,7 +35,6 @@ __all__ = [
 ]
 
 class ClientAdmin:
-    def __init__(self, client: RaftServiceClient) -> None: ...
     def block_machines(
         self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None
     ) -> Membership: ...
@@ -57,17 +52,9 @@ class ClientAdmin:
     def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int: ...
 
 class LeaderTask:
-    def __init__(
-        self,
-        node: RaftNode,
-        start: LeaderCallback,
-        stop: LeaderCallback | None,
-        name: str = "on_leader_change",
-    ) -> None: ...
     def close(self) -> None: ...
 
 class NodeAdmin:
-    def __init__(self, raft: MembershipChanges, get_node: Callable[[], RaftNode[Any]]) -> None: ...
     def block_machines(
         self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None
     ) -> Membership: ...
@@ -89,15 +76,6 @@ class NodeAdmin:
     def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int: ...
 
 class Raft(Generic[Machine_co]):
-    def __init__(
-        self,
-        create: Callable[[], RaftNode[Machine_co]],
-        monitor: NodeMonitor,
-        transport: Transport,
-        *,
-        rejoin: bool,
-        stops_at_sigterm: bool = True,
-    ) -> None: ...
     def add_learner(
         self,
         node_id: int,
@@ -409,7 +387,6 @@ class RaftServiceClient:
     def __exit__(self, *error: object) -> None: ...
 
 class Wait:
-    def __init__(self, node: RaftNode, timeout: float) -> None: ...
     def applied_index_at_least(self, index: int) -> Metrics: ...
     def committed_at_least(self, index: int) -> Metrics: ...
     def compacted_index_at_least(self, index: int) -> Metrics: ...

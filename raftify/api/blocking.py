@@ -1,7 +1,7 @@
 """The parts of `raftify.blocking`: the blocking forms, and the thread of their event loop.
 
-A second API that is written by hand would soon differ from the first. So `blocking_class` generates
-a class with the same public methods and properties. Each of its objects holds the asyncio object in
+A second API that is written by hand would soon differ from the first. So `blocking_form` generates
+the public methods and properties of a class. Each object of that class holds the asyncio object in
 `__wrapped__`.
 
 For example, a thread calls `client.admin.make_snapshot()`. `admin` only returns an object, so it
@@ -46,16 +46,15 @@ import re
 import sys
 import threading
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Sized
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sized
 from contextlib import AbstractAsyncContextManager, suppress
 from queue import Empty, SimpleQueue
 from types import GenericAlias
-from typing import Any, ClassVar, Final, NoReturn
+from typing import Any, Final
 
 from raftify.api.client.client import RaftServiceClient
 from raftify.concurrency.forks import check_process
 from raftify.concurrency.greenlets import GreenletWakeups, NativeThread, uses_gevent
-from raftify.concurrency.process import begin_handling, end_handling
 from raftify.concurrency.tasks import ClosableIterator, RealTimeLoop, T, new_event_loop
 from raftify.concurrency.threads import MACHINE_THREAD, ThreadWorker
 from raftify.errors import ConfigError, NodeStopped, RaftifyError
@@ -108,10 +107,6 @@ _SUSPEND_TIMEOUT: Final = 1.0
 class Wrapper:
     """The base of all blocking forms. It holds an object of the asyncio API."""
 
-    #: Methods that only create an object, and therefore run in the calling thread. They do not
-    #: start the thread of the event loop, so a program can call them at import and fork afterwards.
-    _without_loop: ClassVar[Collection[str]] = ("admin", "with_options")
-
     def __init__(self, wrapped: Any) -> None:
         self.__wrapped__ = wrapped
         #: The open `with` blocks of a `ContextWrapper`, the innermost last.
@@ -135,44 +130,6 @@ class ContextWrapper(Wrapper):
         return self._blocks.pop().exit(*error)
 
 
-def lifespan(self: Wrapper, app: object, /) -> NoReturn:  # noqa: ARG001 - as in `raftify.Raft`
-    """Raise ConfigError: only the asyncio API can be the lifespan of an ASGI application."""
-    raise ConfigError(
-        "a blocking.Raft has no lifespan: use raftify.Raft in an ASGI application, or run "
-        "the server inside `with node:`"
-    )
-
-
-def node_methods(kind: Any) -> dict[str, Callable[..., Any]]:
-    """Return the methods that run a node of the class `kind`, and handle SIGTERM meanwhile.
-
-    The node cannot install the handler itself, because its event loop is not on the main thread.
-    """
-
-    def enter(self: ContextWrapper) -> Any:
-        begin_handling(self)
-        try:
-            return ContextWrapper.__enter__(self)
-        finally:
-            if not self._blocks:  # the start has failed
-                end_handling(self)
-
-    def leave(self: ContextWrapper, *error: object) -> Any:
-        try:
-            return ContextWrapper.__exit__(self, *error)
-        finally:
-            end_handling(self)
-
-    def run_node(self: Wrapper) -> None:
-        begin_handling(owner := object())
-        try:
-            run(self.__wrapped__.run)
-        finally:
-            end_handling(owner)
-
-    return {"__enter__": enter, "__exit__": leave, "run": describe(run_node, kind.run)}
-
-
 def wrap(form: type[Wrapper], value: object) -> Wrapper:
     """Return an object of the class `form` for the existing asyncio object `value`."""
     wrapper = object.__new__(form)
@@ -180,36 +137,31 @@ def wrap(form: type[Wrapper], value: object) -> Wrapper:
     return wrapper
 
 
-def blocking_class(kind: Any, /, **own_methods: object) -> type[Wrapper]:
-    """Return a class with the public methods and properties of `kind`, in their blocking form.
+def blocking_form(kind: Any) -> Callable[[type[Wrapper]], type[Wrapper]]:
+    """Return a decorator that gives a class the public methods and properties of `kind`.
 
-    `own_methods` replace the generated members with the same names. The class is added to `FORMS`,
-    so blocking calls from now on return this form instead of an object of `kind`.
+    They get their blocking form. The class keeps the members that it defines itself, but gets the
+    docstring of `kind`. From now on, blocking calls return it instead of an object of `kind`.
     """
-    base = ContextWrapper if issubclass(kind, AbstractAsyncContextManager) else Wrapper
 
-    def initialize(self: Wrapper, /, *args: object, **kwargs: object) -> None:
-        base.__init__(self, kind(*args, **kwargs))
-        if kind is RaftServiceClient:
-            close_when_freed(self.__wrapped__)
+    def complete(form: type[Wrapper]) -> type[Wrapper]:
+        form.__doc__ = _replace(_PHRASES, kind.__doc__ or "")
+        for name, member in inspect.getmembers(kind):
+            if name.startswith("_") or name in vars(form):
+                continue
+            if isinstance(member, property):
+                # `admin` only creates an object, so it need not start the thread of the event loop.
+                # A program can then use it at import, and fork afterwards.
+                getter = blocking_method(member.fget, needs_loop=name != "admin")
+                setattr(form, name, property(getter))
+            elif isinstance(inspect.getattr_static(kind, name), staticmethod | classmethod):
+                setattr(form, name, staticmethod(blocking_function(member)))
+            else:
+                setattr(form, name, blocking_method(member))
+        FORMS[kind] = form
+        return form
 
-    members: dict[str, object] = {
-        "__module__": "raftify.blocking",
-        "__doc__": _replace(_PHRASES, kind.__doc__ or ""),
-        "__init__": describe(initialize, kind.__init__),
-    }
-    for name, member in inspect.getmembers(kind):
-        if name.startswith("_"):
-            continue
-        needs_loop = name not in base._without_loop
-        if isinstance(member, property):
-            members[name] = property(blocking_method(member.fget, needs_loop=needs_loop))
-        elif isinstance(inspect.getattr_static(kind, name), staticmethod | classmethod):
-            members[name] = staticmethod(blocking_function(member))
-        else:
-            members[name] = blocking_method(member, needs_loop=needs_loop)
-    FORMS[kind] = type(kind.__name__, (base,), members | own_methods)
-    return FORMS[kind]
+    return complete
 
 
 def blocking_method(method: Any, *, needs_loop: bool = True) -> Callable[..., Any]:

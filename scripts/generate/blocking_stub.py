@@ -69,7 +69,7 @@ def is_literal(value: object) -> bool:
 def class_stub(kind: Any, imports: set[str]) -> Iterator[str]:
     variables = ", ".join(variable.__name__ for variable in getattr(kind, "__parameters__", ()))
     yield f"class {kind.__name__}({variables and hint(f'Generic[{variables}]', kind, imports)}):"
-    for name, member in vars(FORMS[kind]).items():
+    for name, member in sorted(vars(FORMS[kind]).items()):
         if isinstance(member, property | staticmethod):
             yield f"@{type(member).__name__}"
             function = member.fget if isinstance(member, property) else member.__func__

@@ -101,6 +101,10 @@ def test_each_public_class_with_coroutines_has_a_blocking_form() -> None:
             assert FORMS[kind] is getattr(blocking, name)
 
 
+def test_a_generated_method_shows_the_source_that_it_runs() -> None:
+    assert inspect.getsource(blocking.Raft.propose) == inspect.getsource(raftify.Raft.propose)
+
+
 def test_help_describes_the_blocking_form() -> None:
     """The help has no words of the asyncio API."""
     text = " ".join(pydoc.plain(pydoc.render_doc(getattr(blocking, n))) for n in blocking.__all__)
