@@ -42,6 +42,7 @@ import asyncio
 import threading
 from collections.abc import Container, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, replace
+from random import Random
 from typing import Final, Protocol
 
 from raftify.concurrency.tasks import Deadline, settle
@@ -85,8 +86,15 @@ class EndpointTracker:
     """The addresses and the connections of one client. All calls of the client share them."""
 
     def __init__(
-        self, seeds: Sequence[str], config: Config, connect: Connect, cluster_id: str
+        self,
+        seeds: Sequence[str],
+        config: Config,
+        connect: Connect,
+        source: Random,
+        cluster_id: str,
     ) -> None:
+        #: The random source of the client, for the delays of its calls.
+        self.random = source
         self.seeds = tuple(seeds)
         #: The address of `leader`, or "".
         self.leader_address = ""

@@ -134,16 +134,10 @@ class LeaderCall:
     """
 
     def __init__(
-        self,
-        endpoints: EndpointTracker,
-        source: Random,
-        *,
-        timeout: float,
-        started: float,
-        repeatable: bool,
+        self, endpoints: EndpointTracker, *, timeout: float, started: float, repeatable: bool
     ) -> None:
         self._endpoints = endpoints
-        self._backoff = Backoff(source)
+        self._backoff = Backoff(endpoints.random)
         self._timeout = timeout
         self._started = started
         self._repeatable = repeatable
@@ -281,12 +275,9 @@ class ClientProposals(OrderedCalls):
     Proposals must keep their order. So this class uses only the single steps of `LeaderCall`.
     """
 
-    def __init__(
-        self, endpoints: EndpointTracker, source: Random, new_id: Callable[[], bytes]
-    ) -> None:
+    def __init__(self, endpoints: EndpointTracker, new_id: Callable[[], bytes]) -> None:
         super().__init__(new_id)
         self._endpoints = endpoints
-        self._random = source
         #: The time of the event loop until which `_index` is recent.
         self._index_until = float("-inf")
         #: The number of the call that has last looked for the leader, and the state of its delays.
@@ -338,13 +329,8 @@ class ClientProposals(OrderedCalls):
         return self._leader_call(call).deadline_error(last_error)
 
     def _leader_call(self, call: Call) -> LeaderCall:
-        return LeaderCall(
-            self._endpoints,
-            self._random,
-            timeout=call.timeout,
-            started=call.deadline - call.timeout,
-            repeatable=True,
-        )
+        started = call.deadline - call.timeout
+        return LeaderCall(self._endpoints, timeout=call.timeout, started=started, repeatable=True)
 
 
 async def _ask_for_index(leader: RemoteNode, timeout: float) -> tuple[RemoteNode, int]:
@@ -590,9 +576,8 @@ class StaleReads:
     - An error of the query itself, such as QueryFailed, is final. No other member runs that query.
     """
 
-    def __init__(self, endpoints: EndpointTracker, source: Random) -> None:
+    def __init__(self, endpoints: EndpointTracker) -> None:
         self._endpoints = endpoints
-        self._random = source
         #: By address: the time of the event loop at its last failure.
         self._failures: dict[str, float] = {}
 
@@ -601,7 +586,7 @@ class StaleReads:
         endpoints = self._endpoints
         started = endpoints.enter()
         deadline = Deadline(timeout)
-        backoff = Backoff(self._random)
+        backoff = Backoff(endpoints.random)
         patience = min(PROBE_TIMEOUT, timeout * _STALE_SILENT_SHARE)
         errors: list[RaftifyError] = []
         while deadline.remaining():
