@@ -75,36 +75,27 @@ class Wait:
 
     async def applied_index_at_least(self, index: int) -> Metrics:
         """Wait until the state machine of this node has applied entry `index`."""
-        check_int("index", index)
-        return await self.until(lambda m: m.applied >= index, f"applying entry {short_repr(index)}")
+        return await self._reach(index, lambda m: m.applied, "applying entry")
 
     async def committed_at_least(self, index: int) -> Metrics:
         """Wait until this node knows that entry `index` is committed."""
-        check_int("index", index)
-        return await self.until(
-            lambda m: m.committed >= index, f"the commit of entry {short_repr(index)}"
-        )
+        return await self._reach(index, lambda m: m.committed, "the commit of entry")
 
     async def last_index_at_least(self, index: int) -> Metrics:
         """Wait until the log of this node contains entry `index`."""
-        check_int("index", index)
-        return await self.until(
-            lambda m: m.last_index >= index, f"appending entry {short_repr(index)}"
-        )
+        return await self._reach(index, lambda m: m.last_index, "appending entry")
 
     async def snapshot(self, index: int) -> Metrics:
         """Wait until the latest snapshot covers entry `index`."""
-        check_int("index", index)
-        return await self.until(
-            lambda m: m.snapshot >= index, f"a snapshot that covers entry {short_repr(index)}"
-        )
+        return await self._reach(index, lambda m: m.snapshot, "a snapshot that covers entry")
 
     async def compacted_index_at_least(self, index: int) -> Metrics:
         """Wait until entry `index` is compacted."""
+        return await self._reach(index, lambda m: m.compacted_index, "the compaction of entry")
+
+    async def _reach(self, index: int, value: Callable[[Metrics], int], what: str) -> Metrics:
         check_int("index", index)
-        return await self.until(
-            lambda m: m.compacted_index >= index, f"the compaction of entry {short_repr(index)}"
-        )
+        return await self.until(lambda m: value(m) >= index, f"{what} {short_repr(index)}")
 
     async def leader(self, node_id: int = 0) -> Metrics:
         """Wait until this node follows `node_id`, or with 0 any leader."""
@@ -183,9 +174,9 @@ class NodeMonitor:
         #: One object for each open block of `measure_latencies`.
         self._exporters: set[object] = set()
 
-    def follow(self, other: NodeMonitor) -> None:
-        """From now on, read the node of the monitor `other`."""
-        self._node = other._node
+    def follow(self, node: RaftNode[Any]) -> None:
+        """From now on, read `node`."""
+        self._node = node
         self._measure()
 
     def failure(self) -> str:

@@ -337,19 +337,13 @@ def check_messages(messages: Sequence[Message], handshake: Handshake, *, to_id: 
                 f"{message.from_} to node {message.to}"
             )
         if message.msg_type in _NOT_IN_A_BATCH:
-            _check_type(message)
-
-
-def _check_type(message: Message) -> None:
-    """Raise StepLocalMessage or MalformedMessage if a peer must not send this message type."""
-    if message.msg_type in LOCAL_MESSAGE_TYPES:
-        raise StepLocalMessage(
-            f"received a {message.msg_type.name} message, which a node sends only to itself"
-        )
-    if message.msg_type is MessageType.SNAPSHOT:
-        raise MalformedMessage(
-            "received a snapshot without its file; snapshots are sent with InstallSnapshot"
-        )
+            if message.msg_type is MessageType.SNAPSHOT:
+                raise MalformedMessage(
+                    "received a snapshot without its file; snapshots are sent with InstallSnapshot"
+                )
+            raise StepLocalMessage(
+                f"received a {message.msg_type.name} message, which a node sends only to itself"
+            )
 
 
 def check_snapshot(message: Message, handshake: Handshake, *, to_id: int) -> None:
