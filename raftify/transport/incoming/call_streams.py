@@ -87,8 +87,6 @@ _WAITED_TOO_LONG: Final = (
     "the call waited behind earlier calls of its client until its deadline: send fewer at a time"
 )
 
-_Read = Callable[[NodeApi, bytes, float, Confirmation | None], Awaitable[bytes]]
-
 
 class ProposeHandler:
     """Serves one stream with two tasks: one proposes batches, the other writes results."""
@@ -124,14 +122,13 @@ class ProposeHandler:
         self._node = node
         self._leader = leader
         self._submit = (leader or node).submit
-        self._is_member = bool(caller.node_id)
-        self._calls = Calls() if self._is_member else calls
+        self._calls = Calls() if caller.node_id else calls
         self._name = name_in_tags(caller)
         self._default_timeout = limits.config.proposal_timeout
         self._message_limit = max_payload_bytes(message_bytes)
         self._write = write
         self._logger = logger
-        self._window = Window(limits, self.WINDOW, self.FIRST_WINDOW, is_member=self._is_member)
+        self._window = Window(limits, self.WINDOW, self.FIRST_WINDOW, is_member=caller.node_id > 0)
         #: The unsent results: the request id, the number of proposals, the bytes, and the results.
         #: Errors are stored in their wire form, because the traceback of an exception would keep
         #: the proposals in memory.
@@ -238,7 +235,7 @@ class ProposeHandler:
         for item, count in zip(items, counts, strict=True):
             data = [item.data, *more[position : position + count]]
             position += count
-            running = _Item(item.request_id, len(data), sum(map(len, data)))
+            running = _Item(item.request_id, len(data), sum(map(len, data)), item.is_question)
             while not self._window.enter(running.left, running.size):
                 await self._window.wait()
                 waited = loop.time() - arrival
@@ -257,8 +254,8 @@ class ProposeHandler:
             if running.left:
                 self._running[running] = future
             future.add_done_callback(partial(self._on_done, running))
-        if not item.is_question:  # the leader records that read
-            self._calls.follow(future)
+            if self._calls.is_on and not running.is_question:
+                self._calls.follow(future)
 
     def _begin(
         self, item: pb.ProposeItem, data: list[bytes], timeout: float, receiver: Receiver
@@ -297,7 +294,8 @@ class ProposeHandler:
                 self._queue(item, 1, len(result), [result])
             else:
                 count = 1 if isinstance(result, RESULT_ERRORS) else item.left
-                self._calls.count(result, count)
+                if not item.is_question:
+                    self._calls.count(result, count)
                 self._queue(item, count, 0, error_to_wire(result))
 
     def _queue(
@@ -413,7 +411,7 @@ class QueryHandler(ProposeHandler):
         confirmation = decode_confirmation(item.confirmation) if item.confirmation else None
         if item.is_question and confirmation:
             return self._node.confirm(confirmation, timeout=timeout)
-        read: _Read = _read_index if item.is_read_index else _query
+        read = _read_index if item.is_read_index else _query
         if item.stale or item.local:
             work = self._node.query(data, timeout=timeout, stale=item.stale, local=item.local)
         elif self._leader is None:
@@ -452,6 +450,8 @@ class _Item:
     request_id: int
     left: int
     size: int
+    #: The metrics omit a question for a `Confirmation`, because the leader records that read.
+    is_question: bool
 
 
 def _failed(error: RaftifyError) -> asyncio.Future[bytes]:
