@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from itertools import chain, takewhile
-from typing import Any, Final
+from typing import Final
 
 from raftify.errors import (
     LocalApplyPending,
@@ -94,13 +94,6 @@ class NodeProposals(OrderedCalls):
                 "nothing was appended"
             )
         return term
-
-    async def propose_in_term(
-        self, entries: Sequence[tuple[bytes, object]], timeout: float, term: int | None
-    ) -> list[Any]:
-        """Like `propose_many`, after the checks of the event loop and of `term`."""
-        self._state.check_loop()
-        return await self.propose_many(entries, timeout, 0 if term is None else self.own_term(term))
 
     def on_results(self, caller: bytes, first_number: int, results: Sequence[bytes]) -> None:
         """Keep the results that this node has computed for its calls; see `RecentCalls`."""
