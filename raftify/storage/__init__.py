@@ -3,15 +3,14 @@
 interface.py        the contract with the node
 log_state.py        checks each change against the rules of Raft
 memory.py           `MemStorage`, the shortest implementation
-backend.py          the interfaces of a database and of its files
+backend.py          what a storage needs from its machine: a database, files and shared memory
 records/            the log as checksummed records in such a database
-lmdb/               `LmdbStorage`, the default
-key_value/          `KeyValueStorage`, for a database of the program's choice
-snapshot_files.py   writes, checks, reads and deletes snapshots
-restart_files.py    the files that a node leaves for its next start
-live_note.py        numbers in shared memory, for the next start after a crash of the process
-recoverable.py      checks the data of a stopped node before a recovery
-history/            for tools: `LogReader`, the archive of compacted entries, and backup files
+lmdb.py             `LmdbStorage`, the default
+key_value.py        `KeyValueStorage`, for a database of the program's choice
+snapshot_files.py   the snapshots, and the files that a node leaves for its next start
+log_reader.py       `LogReader`, with which tools read a log
+log_archive.py      the archive of compacted entries
+backup_file.py      the format of a backup
 """
 
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch

@@ -1,4 +1,4 @@
-"""Interfaces between `RecordStorage` and the database and files that it uses.
+"""What a storage needs from its machine: a database, files and shared memory.
 
 `Environment` is a key-value database with atomic transactions, `Directory` a flat directory of
 files, and `TailFile` the file with the last entries of the log. `LmdbEnvironment`,
@@ -10,7 +10,11 @@ and the functions that all backends need for the real disk. They sync directorie
 space, convert an OSError to a StorageError, and remove the permissions of other users from
 raftify's files (`restrict`). A full disk becomes StorageFull.
 
-These interfaces are internal to `RecordStorage`. The node uses `StableStorage` in `interface.py`.
+`LiveNote` is the shared memory in which a node leaves numbers for its next process. `LogView` is a
+database that `LogReader` has opened.
+
+The interfaces of the database and of the files are internal to `RecordStorage`. The node uses
+`StableStorage` in `interface.py`.
 """
 
 from __future__ import annotations
@@ -42,6 +46,13 @@ from raftify.errors import StorageCorrupted, StorageError, StorageFull
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
+
+import mmap
+from collections.abc import MutableSequence
+from hashlib import sha256
+from typing import NamedTuple, cast
+
+T = TypeVar("T")
 
 #: A handle of one database in an environment. Only the environment knows its type.
 Database: TypeAlias = Any
@@ -78,6 +89,17 @@ LOG_NAMES: Final = re.compile(
 #: The same for an archive: its files, and the subdirectories that are named by a hash of a store
 #: id.
 ARCHIVE_NAMES: Final = re.compile(r"\d{20}-\d{20}\.entries(\.tmp)?|[0-9a-f]{32}")
+
+#: The number of unsigned 64-bit integers in a note.
+NOTE_LENGTH: Final = 512
+_FOLDER: Final = Path("/dev/shm")  # noqa: S108 - `open_live_note` checks the owner
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+_NOTE_BYTES: Final = 8 * NOTE_LENGTH
+
+#: How often an operation is tried if the node keeps writing during it.
+_MAX_ATTEMPTS: Final = 100
+#: StorageCorrupted is raised when this number of attempts have found corruption.
+_CORRUPTION_ATTEMPTS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -350,6 +372,51 @@ class DiskFile:
         self._file.close()
 
 
+class LiveNote(NamedTuple):
+    """A few numbers that survive the end of a process, but not a restart of its machine.
+
+    They are in a page of shared memory. So a write needs no system call, and no disk can delay it.
+    An unsynced file on a disk would not do: after a fault of the disk, it could return with older
+    numbers. This page has the last numbers, or it is missing.
+
+    A container can have the folder of shared memory on a disk, where a file survives a restart. So
+    the name of the file depends on the id of the boot.
+    """
+
+    #: A new note has zeros. Each assignment is atomic.
+    numbers: MutableSequence[int]
+    #: Deletes the note for later processes.
+    delete: Callable[[], object]
+
+
+def open_live_note(key: str) -> LiveNote | None:
+    """Open or create the note for `key`. Return None if this machine has no memory or no boot id.
+
+    Args:
+        key: contains a secret, so that other users of the machine cannot predict the file's name.
+    """
+    if sys.platform != "linux":
+        return None
+
+    def delete() -> None:
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+    with contextlib.suppress(OSError):
+        name = sha256(_BOOT_ID.read_bytes() + os.fsencode(key)).hexdigest()[:32]
+        path = _FOLDER / f"raftify-{name}"
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        try:
+            if os.fstat(descriptor).st_uid == os.geteuid():
+                # Otherwise a write could end the process with SIGBUS when the folder is full.
+                os.posix_fallocate(descriptor, 0, _NOTE_BYTES)
+                numbers = memoryview(mmap.mmap(descriptor, _NOTE_BYTES)).cast("Q")
+                return LiveNote(cast("MutableSequence[int]", numbers), delete)
+        finally:
+            os.close(descriptor)
+    return None
+
+
 def disk_space(path: Path) -> tuple[int, int]:
     """Return the size and the free bytes of the file system with `path`; UNLIMITED if unknown."""
     with contextlib.suppress(OSError):
@@ -466,30 +533,8 @@ def _restrict(path: Path) -> Iterator[OSError]:
         yield error
 
 
-# ==================================================================================================
-"""`LogView`: how `LogReader` opens a log that a running node may be writing to.
-
-`LogView` is an abstract class for an open, read-only database. `LmdbView` and `KeyValueView`
-implement it. It has no relation to the `_View` of `store.py`.
-
-`LmdbView` does not lock the log directory, so the node in another process can change the files
-between two reads. `retry_on_concurrent_write` repeats a read that may have failed for this reason.
-It makes up to 100 attempts while the read raises `ConcurrentWrite`, and then raises StorageError. A
-mix of old and new data can also look like corruption, so it raises StorageCorrupted only after
-three attempts have found corruption.
-"""
-
-
-T = TypeVar("T")
-
-#: How often an operation is tried if the node keeps writing during it.
-_MAX_ATTEMPTS: Final = 100
-#: StorageCorrupted is raised when this number of attempts have found corruption.
-_CORRUPTION_ATTEMPTS: Final = 3
-
-
 class LogView(ABC):
-    """A log that is open for reading. There is one subclass for each storage backend."""
+    """A log that is open for reading. `LmdbView` and `KeyValueView` implement it."""
 
     #: See `LogReader.is_registered_reader`.
     is_registered_reader: bool
@@ -516,8 +561,10 @@ class ConcurrentWrite(Exception):
 def retry_on_concurrent_write(function: Callable[[], T]) -> T:
     """Call `function` until it succeeds, and return its result.
 
-    If the node writes at the same time, `function` can read old and new data together, which looks
-    like corruption. StorageCorrupted is therefore raised only after several attempts.
+    `LmdbView` does not lock the log directory, so the node in another process can change the files
+    between two reads. `function` then raises `ConcurrentWrite`, and is repeated. After
+    `_MAX_ATTEMPTS`, the error is StorageError. A mix of old and new data can also look like
+    corruption, so StorageCorrupted is raised only after several attempts.
     """
     attempt = corruptions = 0
     while True:

@@ -1,4 +1,22 @@
-"""The log in a database of the program's choice: `KeyValueStore` and `KeyValueStorage`."""
+"""The log in a database of the program's choice: `KeyValueStore` and `KeyValueStorage`.
+
+A program implements the four methods of `KeyValueStore`. `RecordStorage` (`records/store.py`) has
+the reads and writes of the log, but needs a database like LMDB. This module builds one from those
+methods. Each class uses the later ones:
+
+    KeyValueStorage       opens the store for a node; `KeyValueView` opens it for `LogReader`
+    KeyValueEnvironment   commits a transaction with one `write`, and hides it until it is synced
+    KeyValueTransaction   collects the changes in memory
+    SearchingCursor       moves through the keys with `first` and `last`
+    CheckedStore          makes each call of the program's class, and checks its result
+    LastSynced            reveals that the database has lost synced transactions
+
+The store is in the directory `log.store`. A new store is created under a temporary name, and is
+renamed when it is complete. So an empty store in `log.store` always means that data was lost.
+
+A new store is tested before it gets the log. The usual mistakes in its class then fail the first
+start of the node, and not its first vote.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +62,20 @@ from raftify.storage.records.directory import (
 from raftify.storage.records.format import END_KEY
 from raftify.storage.records.store import BLOCKS_PER_WRITE, RecordStorage
 
-# ==================================================================================================
-"""`KeyValueStore`, the interface that a program implements to keep the log in another database."""
+#: A key and its value.
+Item: TypeAlias = tuple[bytes, bytes]
+
+LOG_PREFIX: Final = b"l"
+META_PREFIX: Final = b"m"
+#: By prefix: the lowest key after the database.
+END_KEYS: Final = {LOG_PREFIX: b"m", META_PREFIX: b"n"}
+
+COUNTS_KEY: Final = b"c"
+_COUNTS: Final = struct.Struct("<QQQ")
+
+_NAME: Final = "LAST_SYNCED"
+_KEY: Final = _NAME.encode()
+_NUMBER: Final = struct.Struct("<Q")
 
 
 class KeyValueStore(ABC):
@@ -109,20 +139,6 @@ class KeyValueStore(ABC):
 
 #: Opens the store in a directory. It is usually a subclass of `KeyValueStore`.
 Backend: TypeAlias = Callable[[Path], KeyValueStore]
-#: A key and its value.
-Item: TypeAlias = tuple[bytes, bytes]
-
-
-# ==================================================================================================
-"""`KeyValueStorage`, which keeps the log in a program's `KeyValueStore`, and `KeyValueView`.
-
-`RecordStorage` (`records/store.py`) implements the reads and writes. This module only opens the
-store in the directory `log.store`. A new store is created under a temporary name, and is renamed
-when it is complete. So an empty store in `log.store` always means that data was lost.
-
-A new store is tested before it gets the log. The usual mistakes in its class then fail the first
-start of the node, and not its first vote.
-"""
 
 
 class KeyValueStorage(RecordStorage):
@@ -248,153 +264,26 @@ class KeyValueView(LogView):
         self._opened.close()
 
 
-# ==================================================================================================
-"""Transactions like those of LMDB, for a store that has none.
-
-A transaction reads the store through an *overlay*: a dictionary whose keys hide those of the store.
-The value None means that the key does not exist. For example, a transaction deletes block 9. The
-overlay then has None for it, and a cursor skips the block, although the store still has it. No
-change reaches the store until `environment.py` commits the transaction.
-
-The two databases share the keys of the store. Those of `log` begin with "l", and those of `meta`
-with "m". `meta` is small, and is completely in the overlay. So an append reads nothing.
-"""
-
-
-LOG_PREFIX: Final = b"l"
-META_PREFIX: Final = b"m"
-#: By prefix: the lowest key after the database.
-END_KEYS: Final = {LOG_PREFIX: b"m", META_PREFIX: b"n"}
-
-
-@dataclass(frozen=True, slots=True)
-class Version:
-    """The state of the store after one transaction."""
-
-    txn_id: int
-    #: The number of blocks in `log`, and the size of their values.
-    block_count: int
-    log_bytes: int
-    overlay: Mapping[bytes, bytes | None]
-
-
-class KeyValueTransaction:
-    """A `Transaction` that begins with `version`. A database is identified by its prefix."""
-
-    def __init__(self, store: CheckedStore, version: Version, txn_id: int) -> None:
-        self._store = store
-        self._id = txn_id
-        self._block_count = version.block_count
-        self._log_bytes = version.log_bytes
-        self._overlay = dict(version.overlay)
-        #: The new value of each changed key.
-        self.changes: dict[bytes, bytes | None] = {}
-        #: The value that each changed key had before this transaction.
-        self.old_values: dict[bytes, bytes | None] = {}
-        self.is_log_dropped = False
-
-    def result(self) -> Version:
-        """Return the state of the store after the commit."""
-        meta = dict(self._overlay_items(META_PREFIX, END_KEYS[META_PREFIX]))
-        return Version(self._id, self._block_count, self._log_bytes, meta)
-
-    def id(self) -> int:
-        return self._id
-
-    def get(self, key: bytes, *, db: bytes) -> bytes | None:
-        item = self._find(db, key, successor(key))
-        return None if item is None else item[1]
-
-    def put(self, key: bytes, value: bytes, *, append: bool = False, db: bytes) -> bool:
-        old = None if append else self.get(key, db=db)
-        self._change(db, key, old, value)
-        return True
-
-    def delete(self, key: bytes, *, db: bytes) -> bool:
-        old = self.get(key, db=db)
-        self._change(db, key, old, None)
-        return old is not None
-
-    def drop(self, db: bytes, delete: bool = True) -> None:  # noqa: FBT001, FBT002 - LMDB's
-        assert db == LOG_PREFIX
-        assert not self.changes
-        self.is_log_dropped = True
-        self._block_count = 0
-        self._log_bytes = 0
-
-    def stat(self, db: bytes) -> dict[str, int]:
-        assert db == LOG_PREFIX
-        return {"entries": self._block_count}
-
-    def cursor(self, db: bytes) -> SearchingCursor:
-        return SearchingCursor(partial(self._find, db), partial(self._change, db, new=None))
-
-    def _change(self, db: bytes, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Replace the current value `old` of a key by `new`."""
-        self._overlay[db + key] = new
-        self.changes[db + key] = new
-        self.old_values.setdefault(db + key, old)
-        if db == LOG_PREFIX:
-            self._block_count += (new is not None) - (old is not None)
-            self._log_bytes += len(new or b"") - len(old or b"")
-
-    def _find(self, db: bytes, low: bytes, high: bytes, *, is_last: bool = False) -> Item | None:
-        """Return the first item of `db` with a key in `[low, high)`, or the last one."""
-        low, high = db + low, db + high
-        found = self._overlay_items(low, high)
-        while db == LOG_PREFIX and not self.is_log_dropped and low < high:
-            item = self._store.find(low, high, is_last=is_last)
-            if item is None:
-                break
-            key = item[0]
-            if key not in self._overlay:
-                found.append(item)
-                break
-            # The overlay hides this item, so continue the search behind it.
-            low, high = (low, key) if is_last else (successor(key), high)
-        if not found:
-            return None
-        key, value = max(found) if is_last else min(found)
-        return key.removeprefix(db), value
-
-    def _overlay_items(self, low: bytes, high: bytes) -> list[Item]:
-        items = self._overlay.items()
-        return [(key, value) for key, value in items if value is not None and low <= key < high]
-
-
-# ==================================================================================================
-"""`KeyValueEnvironment`, a `KeyValueStore` with the same interface as an LMDB file.
-
-A commit is one call of `write`. It also stores the record "c", with the numbers that LMDB keeps
-itself: the last transaction, the number of blocks in `log`, and their size.
-
-The store has no read transactions, and can show a write before it is synced. So during a write,
-the overlay of the readers (`transaction.py`) has the old value of each key that the write changes.
-For example, a write deletes block 9 and adds block 12. A reader still finds block 9 and skips block
-12, whatever the store returns. A write that deletes the whole log makes the readers wait instead,
-because the old values may not fit into the memory. Only a snapshot of the leader causes it.
-
-Invariants:
-
-- A read transaction sees only synced transactions.
-- A read transaction holds the store's `read_lock`, and `_version` is replaced only with that lock.
-- After a failed commit, all writes fail, because the store may contain that commit or not.
-- A store that has lost synced transactions does not open (`last_synced.py`).
-"""
-
-
-COUNTS_KEY: Final = b"c"
-_COUNTS: Final = struct.Struct("<QQQ")
-
-
-def counts_item(version: Version) -> Item:
-    """Return the record "c" with the numbers of `version`."""
-    counts = _COUNTS.pack(version.txn_id, version.block_count, version.log_bytes)
-    return COUNTS_KEY, schema.pack_record(COUNTS_KEY, counts)
-
-
 class KeyValueEnvironment:
-    """An `Environment` in a `KeyValueStore`."""
+    """An `Environment` in a `KeyValueStore`.
+
+    A commit is one call of `write`. It also stores the record "c", with the numbers that LMDB keeps
+    itself: the last transaction, the number of blocks in `log`, and their size.
+
+    The store has no read transactions, and can show a write before it is synced. So during a write,
+    the overlay of the readers has the old value of each key that the write changes. For example, a
+    write deletes block 9 and adds block 12. A reader still finds block 9 and skips block 12,
+    whatever the store returns. A write that deletes the whole log makes the readers wait instead,
+    because the old values may not fit into the memory. Only a snapshot of the leader causes it.
+
+    Invariants:
+
+    - A read transaction sees only synced transactions.
+    - A read transaction holds the store's `read_lock`, and `_version` is replaced only with that
+      lock.
+    - After a failed commit, all writes fail, because the store may contain that commit or not.
+    - A store that has lost synced transactions does not open (`LastSynced`).
+    """
 
     log_db = LOG_PREFIX
     meta_db = META_PREFIX
@@ -501,15 +390,178 @@ class KeyValueEnvironment:
                 raise
 
 
-# ==================================================================================================
-"""`CheckedStore`, through which raftify makes each call of a program's `KeyValueStore`.
+@dataclass(frozen=True, slots=True)
+class Version:
+    """The state of the store after one transaction."""
 
-The store is code of the user, so it can have a wrong form, return wrong values, or raise any
-exception. A wrong form is a ConfigError. All other problems are StorageErrors that name the method.
+    txn_id: int
+    #: The number of blocks in `log`, and the size of their values.
+    block_count: int
+    log_bytes: int
+    overlay: Mapping[bytes, bytes | None]
 
-Each database reports a full disk with another exception, and some only with a text. So this module
-measures the disk after a failure. If the write could not have fitted, the error is StorageFull.
-"""
+
+def counts_item(version: Version) -> Item:
+    """Return the record "c" with the numbers of `version`."""
+    counts = _COUNTS.pack(version.txn_id, version.block_count, version.log_bytes)
+    return COUNTS_KEY, schema.pack_record(COUNTS_KEY, counts)
+
+
+class KeyValueTransaction:
+    """A `Transaction` that begins with `version`. A database is identified by its prefix.
+
+    A transaction reads the store through an *overlay*: a dictionary whose keys hide those of the
+    store. The value None means that the key does not exist. For example, a transaction deletes
+    block 9. The overlay then has None for it, and a cursor skips the block, although the store
+    still has it. No change reaches the store until `KeyValueEnvironment` commits the transaction.
+
+    The two databases share the keys of the store. Those of `log` begin with "l", and those of
+    `meta` with "m". `meta` is small, and is completely in the overlay. So an append reads nothing.
+    """
+
+    def __init__(self, store: CheckedStore, version: Version, txn_id: int) -> None:
+        self._store = store
+        self._id = txn_id
+        self._block_count = version.block_count
+        self._log_bytes = version.log_bytes
+        self._overlay = dict(version.overlay)
+        #: The new value of each changed key.
+        self.changes: dict[bytes, bytes | None] = {}
+        #: The value that each changed key had before this transaction.
+        self.old_values: dict[bytes, bytes | None] = {}
+        self.is_log_dropped = False
+
+    def result(self) -> Version:
+        """Return the state of the store after the commit."""
+        meta = dict(self._overlay_items(META_PREFIX, END_KEYS[META_PREFIX]))
+        return Version(self._id, self._block_count, self._log_bytes, meta)
+
+    def id(self) -> int:
+        return self._id
+
+    def get(self, key: bytes, *, db: bytes) -> bytes | None:
+        item = self._find(db, key, successor(key))
+        return None if item is None else item[1]
+
+    def put(self, key: bytes, value: bytes, *, append: bool = False, db: bytes) -> bool:
+        old = None if append else self.get(key, db=db)
+        self._change(db, key, old, value)
+        return True
+
+    def delete(self, key: bytes, *, db: bytes) -> bool:
+        old = self.get(key, db=db)
+        self._change(db, key, old, None)
+        return old is not None
+
+    def drop(self, db: bytes, delete: bool = True) -> None:  # noqa: FBT001, FBT002 - LMDB's
+        assert db == LOG_PREFIX
+        assert not self.changes
+        self.is_log_dropped = True
+        self._block_count = 0
+        self._log_bytes = 0
+
+    def stat(self, db: bytes) -> dict[str, int]:
+        assert db == LOG_PREFIX
+        return {"entries": self._block_count}
+
+    def cursor(self, db: bytes) -> SearchingCursor:
+        return SearchingCursor(partial(self._find, db), partial(self._change, db, new=None))
+
+    def _change(self, db: bytes, key: bytes, old: bytes | None, new: bytes | None) -> None:
+        """Replace the current value `old` of a key by `new`."""
+        self._overlay[db + key] = new
+        self.changes[db + key] = new
+        self.old_values.setdefault(db + key, old)
+        if db == LOG_PREFIX:
+            self._block_count += (new is not None) - (old is not None)
+            self._log_bytes += len(new or b"") - len(old or b"")
+
+    def _find(self, db: bytes, low: bytes, high: bytes, *, is_last: bool = False) -> Item | None:
+        """Return the first item of `db` with a key in `[low, high)`, or the last one."""
+        low, high = db + low, db + high
+        found = self._overlay_items(low, high)
+        while db == LOG_PREFIX and not self.is_log_dropped and low < high:
+            item = self._store.find(low, high, is_last=is_last)
+            if item is None:
+                break
+            key = item[0]
+            if key not in self._overlay:
+                found.append(item)
+                break
+            # The overlay hides this item, so continue the search behind it.
+            low, high = (low, key) if is_last else (successor(key), high)
+        if not found:
+            return None
+        key, value = max(found) if is_last else min(found)
+        return key.removeprefix(db), value
+
+    def _overlay_items(self, low: bytes, high: bytes) -> list[Item]:
+        items = self._overlay.items()
+        return [(key, value) for key, value in items if value is not None and low <= key < high]
+
+
+class Find(Protocol):
+    """Returns the first item with a key in `[low, high)`, or the last one."""
+
+    def __call__(self, low: bytes, high: bytes, *, is_last: bool = False) -> Item | None: ...
+
+
+def successor(key: bytes) -> bytes:
+    """Return the lowest key after `key`."""
+    return key + b"\0"
+
+
+class SearchingCursor:
+    """A `Cursor` for a database that can only search for a key. Each move is one search.
+
+    `delete` gets the key and the value of the item to delete. The simulator uses this cursor, too.
+    """
+
+    def __init__(self, find: Find, delete: Callable[[bytes, bytes], object]) -> None:
+        self._find = find
+        self._delete = delete
+        self._item = (b"", b"")
+
+    def first(self) -> bool:
+        return self.set_range(b"")
+
+    def last(self) -> bool:
+        return self._move(self._find(b"", END_KEY, is_last=True))
+
+    def next(self) -> bool:
+        return self.set_range(successor(self.key()))
+
+    def prev(self) -> bool:
+        return self._move(self._find(b"", self.key(), is_last=True))
+
+    def set_range(self, key: bytes, /) -> bool:
+        return self._move(self._find(key, END_KEY))
+
+    def key(self) -> bytes:
+        return self._item[0]
+
+    def item(self) -> Item:
+        return self._item
+
+    def delete(self) -> bool:
+        self._delete(*self._item)
+        self.next()
+        return True
+
+    def _move(self, item: Item | None) -> bool:
+        self._item = item or (b"", b"")
+        return item is not None
+
+    def __iter__(self) -> Iterator[Item]:
+        while self.key():
+            yield self._item
+            self.next()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *args: object) -> None:
+        """Do nothing, because a cursor has no resources."""
 
 
 def check_backend(backend: object) -> None:
@@ -534,7 +586,16 @@ def check_backend(backend: object) -> None:
 
 
 class CheckedStore:
-    """An open `KeyValueStore`. Its methods raise only StorageError and its subclasses."""
+    """An open `KeyValueStore`. Its methods raise only StorageError and its subclasses.
+
+    The store is code of the user, so it can have a wrong form, return wrong values, or raise any
+    exception. A wrong form is a ConfigError. All other problems are StorageErrors that name the
+    method.
+
+    Each database reports a full disk with another exception, and some only with a text. So this
+    class measures the disk after a failure. If the write could not have fitted, the error is
+    StorageFull.
+    """
 
     def __init__(self, backend: Backend, path: Path) -> None:
         """Open the store in the directory `path`. Raises ConfigError and StorageError."""
@@ -614,103 +675,27 @@ class CheckedStore:
             raise StorageError(text) from error
 
 
-# ==================================================================================================
-"""`SearchingCursor`, a cursor like that of LMDB for a database that can only search for a key.
-
-Each move is one search. The simulator's database uses this cursor, too.
-"""
-
-
-class Find(Protocol):
-    """Returns the first item with a key in `[low, high)`, or the last one."""
-
-    def __call__(self, low: bytes, high: bytes, *, is_last: bool = False) -> Item | None: ...
-
-
-def successor(key: bytes) -> bytes:
-    """Return the lowest key after `key`."""
-    return key + b"\0"
-
-
-class SearchingCursor:
-    """Implements `Cursor`. `delete` gets the key and the value of the item to delete."""
-
-    def __init__(self, find: Find, delete: Callable[[bytes, bytes], object]) -> None:
-        self._find = find
-        self._delete = delete
-        self._item = (b"", b"")
-
-    def first(self) -> bool:
-        return self.set_range(b"")
-
-    def last(self) -> bool:
-        return self._move(self._find(b"", END_KEY, is_last=True))
-
-    def next(self) -> bool:
-        return self.set_range(successor(self.key()))
-
-    def prev(self) -> bool:
-        return self._move(self._find(b"", self.key(), is_last=True))
-
-    def set_range(self, key: bytes, /) -> bool:
-        return self._move(self._find(key, END_KEY))
-
-    def key(self) -> bytes:
-        return self._item[0]
-
-    def item(self) -> Item:
-        return self._item
-
-    def delete(self) -> bool:
-        self._delete(*self._item)
-        self.next()
-        return True
-
-    def _move(self, item: Item | None) -> bool:
-        self._item = item or (b"", b"")
-        return item is not None
-
-    def __iter__(self) -> Iterator[Item]:
-        while self.key():
-            yield self._item
-            self.next()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *args: object) -> None:
-        """Do nothing, because a cursor has no resources."""
-
-
-# ==================================================================================================
-"""`LastSynced`, a file that reveals the loss of synced transactions.
-
-A database accepts a write-ahead log that ends early, because a power failure during a write leaves
-such a log. So it also accepts one that was truncated or deleted, and returns to an older state. A
-database server can be restored from a backup. The node would then forget votes and acknowledged
-entries.
-
-The file `LAST_SYNCED` has the number of the last synced transaction. For example, it says 8, and
-the database is at transaction 5 when it is opened. Three transactions are lost, and the opening
-fails.
-
-The file itself is never synced, so a write still needs one flush. After a power failure it can have
-an older number, or none. A loss of the transactions after that number is then not detected.
-
-Invariants:
-
-- A number is written only after the sync of its transaction. So no crash causes a false alarm.
-- The number does not change if the check fails. So each further opening fails, too.
-"""
-
-
-_NAME: Final = "LAST_SYNCED"
-_KEY: Final = _NAME.encode()
-_NUMBER: Final = struct.Struct("<Q")
-
-
 class LastSynced:
-    """The open file in the directory of a database. Only the writer of the database uses it."""
+    """A file that reveals the loss of synced transactions. Only the database's writer uses it.
+
+    A database accepts a write-ahead log that ends early, because a power failure during a write
+    leaves such a log. So it also accepts one that was truncated or deleted, and returns to an older
+    state. A database server can be restored from a backup. The node would then forget votes and
+    acknowledged entries.
+
+    The file `LAST_SYNCED` has the number of the last synced transaction. For example, it says 8,
+    and the database is at transaction 5 when it is opened. Three transactions are lost, and the
+    opening fails.
+
+    The file itself is never synced, so a write still needs one flush. After a power failure it can
+    have an older number, or none. A loss of the transactions after that number is then not
+    detected.
+
+    Invariants:
+
+    - A number is written only after the sync of its transaction. So no crash causes a false alarm.
+    - The number does not change if the check fails. So each further opening fails, too.
+    """
 
     def __init__(self, database: Path) -> None:
         """Open or create the file. Raises OSError."""

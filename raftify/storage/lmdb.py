@@ -1,10 +1,10 @@
 """`LmdbStorage`, the default storage backend, and `LmdbView`, which reads its log.
 
-`RecordStorage` (`records/store.py`) implements the reads and writes. This module only opens the
-file `log.mdb` for it, and enables the tail file for appends (`records/tail.py`). It checks the
-pages of the file before LMDB uses them (`pages.py`). A missing file is created under a temporary
-name and then renamed, so a crash leaves no incomplete log. That is refused if the directory has the
-remains of another log.
+`RecordStorage` (`records/store.py`) implements the reads and writes. `LmdbStorage` only opens the
+file `log.mdb` for it as an `LmdbEnvironment`, and enables the tail file for appends
+(`records/tail.py`). It checks the pages of the file before LMDB uses them (`check_pages`). A
+missing file is created under a temporary name and then renamed, so a crash leaves no incomplete
+log. That is refused if the directory has the remains of another log.
 
 `LmdbView` opens the file read-only for `LogReader`, usually in another process than the node. It
 registers in LMDB's table of readers, so that the node does not reuse the pages that it reads.
@@ -66,6 +66,41 @@ from raftify.storage.records.directory import (
 )
 from raftify.storage.records.format import LOG_DB, META_DB
 from raftify.storage.records.store import RecordStorage
+
+#: The free bytes of the map that `reserved_space` provides, also if the map is full.
+_RESERVED_BYTES: Final = 16 << 20
+
+#: Size of the file with the suffix "-lock".
+_LOCK_FILE_BYTES: Final = 8192
+
+_CORRUPTION_ERRORS = (
+    lmdb.CorruptedError,
+    lmdb.PageNotFoundError,
+    lmdb.InvalidError,
+    lmdb.VersionMismatchError,
+    lmdb.IncompatibleError,
+)
+
+#: Files that are open in this process. LMDB uses POSIX locks, which belong to the process: if a
+#: file is open twice, closing it once releases the locks of both.
+_open_files: set[Path] = set()
+_open_files_lock = threading.Lock()
+
+#: From MDB_meta in `mdb.c`: magic number, format version, page size, the flags of the two
+#: built-in databases, last page and transaction number. Only the last two fields ever change.
+_META: Final = struct.Struct("=II16xIH46xH42xQQ")
+#: The end of a page header: its flags, and the number of pages if the page begins a large record.
+_HEADER_END: Final = struct.Struct("=HI")
+#: P_OVERFLOW, the flag of the first page of a large record.
+_OVERFLOW: Final = 4
+_MAGIC: Final = struct.pack("=I", 0xBEEFC0DE)
+_MAX_PAGE_BYTES: Final = 1 << 16
+#: `lmdb.verify` and `_META` know only the files of 64-bit machines.
+_IS_SUPPORTED: Final = sys.maxsize > 1 << 32
+#: Messages of `lmdb.verify` 3.0 that also occur for a valid file; see `_damage_in`.
+_PAGES_OF_RECORD: Final = re.compile(r"mp_pages (\d+) != OVPAGES\(\d+\)=(\d+)")
+_UNUSED_PAGES: Final = re.compile(r"(\d+) page\(s\) are neither reachable nor in the freeDB")
+_STATISTIC: Final = re.compile(r"walked \d+ overflow pages")
 
 
 class LmdbStorage(RecordStorage):
@@ -195,70 +230,28 @@ def _can_register_reader(data_file: Path) -> bool:
     return True
 
 
-# ==================================================================================================
-"""`LmdbEnvironment`, an LMDB file that is opened with safe settings.
-
-It implements `Environment` of `backend.py`: read and write transactions on the databases `log` and
-`meta`, and the measurement of their space. It does not interpret their contents, and does not check
-the file (see `pages.py`). Each commit is synced completely, and the errors of LMDB become
-StorageErrors that say what to do.
-
-LMDB limits its file to the *map size* (`Config.lmdb_map_size`). A write beyond it raises
-StorageFull. LMDB also copies each page that it changes. So even a deletion needs free pages, and a
-full log could never be compacted. If less than 16 MiB are left, `with reserved_space()` therefore
-raises the map size until the end of the `with` statement. For example, a log has filled its map of
-1 GiB. The compaction runs with 16 MiB more. Afterwards the configured size applies again, or the
-used size if it is larger.
-
-Invariants:
-
-- A file is open at most once in a process (see `_open_files`). A second attempt raises
-  StorageLocked.
-- Other processes see that this one uses the file, also if its program copies it (`LmdbLocks`).
-- The map is not resized or closed during a read transaction. `_map_lock` ensures this, and so
-  allows only one read transaction at a time. A write transaction does not take this lock.
-"""
-
-
-#: The free bytes of the map that `reserved_space` provides, also if the map is full.
-_RESERVED_BYTES: Final = 16 << 20
-
-#: Size of the file with the suffix "-lock".
-_LOCK_FILE_BYTES: Final = 8192
-
-_CORRUPTION_ERRORS = (
-    lmdb.CorruptedError,
-    lmdb.PageNotFoundError,
-    lmdb.InvalidError,
-    lmdb.VersionMismatchError,
-    lmdb.IncompatibleError,
-)
-
-#: Files that are open in this process. LMDB uses POSIX locks, which belong to the process: if a
-#: file is open twice, closing it once releases the locks of both.
-_open_files: set[Path] = set()
-_open_files_lock = threading.Lock()
-
-
-def _allocate_lock_file(path: Path) -> None:
-    """Create the lock file of LMDB if it is missing, and write all its bytes.
-
-    LMDB would create a sparse file, and write to it through a memory map. If the disk is full then,
-    the kernel ends the process with SIGBUS. A normal write raises an error instead.
-    """
-    if path.exists():
-        return
-    try:
-        with open(path, "wb", opener=private_opener) as file:
-            file.write(bytes(_LOCK_FILE_BYTES))
-    except OSError as error:
-        with contextlib.suppress(OSError):
-            path.unlink(missing_ok=True)
-        raise from_os_error(error, path, "create the file") from error
-
-
 class LmdbEnvironment:
-    """An `Environment` in an LMDB file.
+    """An `Environment` in an LMDB file that is opened with safe settings.
+
+    It has read and write transactions on the databases `log` and `meta`, and the measurement of
+    their space. It does not interpret their contents, and does not check the file (see
+    `check_pages`). Each commit is synced completely, and the errors of LMDB become StorageErrors
+    that say what to do.
+
+    LMDB limits its file to the *map size* (`Config.lmdb_map_size`). A write beyond it raises
+    StorageFull. LMDB also copies each page that it changes. So even a deletion needs free pages,
+    and a full log could never be compacted. If less than 16 MiB are left, `with reserved_space()`
+    therefore raises the map size until the end of the `with` statement. For example, a log has
+    filled its map of 1 GiB. The compaction runs with 16 MiB more. Afterwards the configured size
+    applies again, or the used size if it is larger.
+
+    Invariants:
+
+    - A file is open at most once in a process (see `_open_files`). A second attempt raises
+      StorageLocked.
+    - Other processes see that this one uses the file, also if its program copies it (`LmdbLocks`).
+    - The map is not resized or closed during a read transaction. `_map_lock` ensures this, and so
+      allows only one read transaction at a time. A write transaction does not take this lock.
 
     A thread must not begin a transaction within another one.
     """
@@ -440,6 +433,23 @@ class LmdbEnvironment:
         return StorageError(f"cannot {action} {self.path}: {error}{limit_advice(error)}")
 
 
+def _allocate_lock_file(path: Path) -> None:
+    """Create the lock file of LMDB if it is missing, and write all its bytes.
+
+    LMDB would create a sparse file, and write to it through a memory map. If the disk is full then,
+    the kernel ends the process with SIGBUS. A normal write raises an error instead.
+    """
+    if path.exists():
+        return
+    try:
+        with open(path, "wb", opener=private_opener) as file:
+            file.write(bytes(_LOCK_FILE_BYTES))
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            path.unlink(missing_ok=True)
+        raise from_os_error(error, path, "create the file") from error
+
+
 def _register_open_file(path: Path) -> Path:
     """Record that this process has `path` open, and return the absolute path.
 
@@ -474,46 +484,24 @@ def _is_disk_full(error: lmdb.Error, path: Path) -> bool:
     return False
 
 
-# ==================================================================================================
-"""Checks the pages of an LMDB file before LMDB reads them.
-
-LMDB has no checksums and trusts its file. If a page is missing, the process ends with SIGBUS. A
-flipped bit in a page header can make LMDB read or write any other page. `lmdb.verify` finds such
-damage without using LMDB, so that the caller gets StorageCorrupted instead of a crash.
-`check_pages` runs it when a node or a tool opens the log. It repairs nothing.
-
-`lmdb.verify` reports some problems for valid files, which `_damage_in` ignores. It also accepts two
-kinds of damage, which `check_file_ends` finds:
-
-- Pages 0 and 1 do not match. These meta pages describe the last two transactions, and LMDB uses the
-  newer one. For example, they have the transaction numbers 40 and 41, and a flipped bit changes 41
-  to 9. LMDB would continue with transaction 40, and the node could lose a vote.
-- The file ends within a record that has several pages.
-
-On 32-bit machines, nothing is checked. This module checks the structure of the file, not the keys
-and values in it. These have separate checksums (`records/format.py`).
-"""
-
-
-#: From MDB_meta in `mdb.c`: magic number, format version, page size, the flags of the two
-#: built-in databases, last page and transaction number. Only the last two fields ever change.
-_META: Final = struct.Struct("=II16xIH46xH42xQQ")
-#: The end of a page header: its flags, and the number of pages if the page begins a large record.
-_HEADER_END: Final = struct.Struct("=HI")
-#: P_OVERFLOW, the flag of the first page of a large record.
-_OVERFLOW: Final = 4
-_MAGIC: Final = struct.pack("=I", 0xBEEFC0DE)
-_MAX_PAGE_BYTES: Final = 1 << 16
-#: `lmdb.verify` and `_META` know only the files of 64-bit machines.
-_IS_SUPPORTED: Final = sys.maxsize > 1 << 32
-#: Messages of `lmdb.verify` 3.0 that also occur for a valid file; see `_damage_in`.
-_PAGES_OF_RECORD: Final = re.compile(r"mp_pages (\d+) != OVPAGES\(\d+\)=(\d+)")
-_UNUSED_PAGES: Final = re.compile(r"(\d+) page\(s\) are neither reachable nor in the freeDB")
-_STATISTIC: Final = re.compile(r"walked \d+ overflow pages")
-
-
 def check_pages(path: Path) -> None:
     """Check all pages of the last transaction. This takes about 2.5 µs for each record.
+
+    LMDB has no checksums and trusts its file. If a page is missing, the process ends with SIGBUS. A
+    flipped bit in a page header can make LMDB read or write any other page. `lmdb.verify` finds
+    such damage without using LMDB, so that the caller gets StorageCorrupted instead of a crash.
+    This function runs it when a node or a tool opens the log. It repairs nothing.
+
+    `lmdb.verify` reports some problems for valid files, which `_damage_in` ignores. It also accepts
+    two kinds of damage, which `check_file_ends` finds:
+
+    - Pages 0 and 1 do not match. These meta pages describe the last two transactions, and LMDB uses
+      the newer one. For example, they have the transaction numbers 40 and 41, and a flipped bit
+      changes 41 to 9. LMDB would continue with transaction 40, and the node could lose a vote.
+    - The file ends within a record that has several pages.
+
+    On 32-bit machines, nothing is checked. This function checks the structure of the file, not the
+    keys and values in it. These have separate checksums (`records/format.py`).
 
     No writer may reuse these pages during the check. So the caller must hold a read transaction, or
     know that no other process writes to the file.

@@ -1,7 +1,7 @@
 """The archive of compacted entries (`Config.compacted_log_dir`).
 
 A compaction deletes entries that a user may need later, for example for an audit. If the setting is
-on, the node first copies them to the archive with `LogArchive`. Tools read them with
+on, `Archiver` first copies them from the log to a `LogArchive`. Tools read them with
 `ArchiveReader`, which checks the checksum of each entry.
 
 An `append` creates one file with the entries that are not archived yet, if there are any. For
@@ -65,6 +65,74 @@ _FORMAT: Final = "raftify archive 1"
 _ENTRY_HEADER: Final = struct.Struct("<II")
 #: Maximum length of the first line.
 _MAX_FIRST_LINE_BYTES: Final = 4096
+
+#: Maximum size of the entries that are read and archived together.
+_ARCHIVE_BATCH_BYTES: Final = 16 << 20
+
+
+class Archiver:
+    """Copies entries to the log archive before they are compacted, if `Config` enables it.
+
+    It uses the snapshot thread, so that appends to the log are not delayed.
+    """
+
+    def __init__(
+        self, config: Config, storage: StableStorage, writer: SerialExecutor, logger: logging.Logger
+    ) -> None:
+        self._config = config
+        self._storage = storage
+        self._writer = writer
+        self._logger = logger
+        self._archive: LogArchive | None = None
+
+    async def archive(self, low: int, high: int) -> int:
+        """Archive the first entries of `[low, high)`; return the index before which to compact.
+
+        The result is `low` if no entry could be archived. The log then keeps the entries.
+
+        Raises:
+            StorageError: the log cannot be read.
+        """
+        if self._config.compacted_log_dir is None:
+            return high
+        try:
+            entries = await self._writer.run(self._storage.entries, low, high, _ARCHIVE_BATCH_BYTES)
+        except LogTemporarilyUnavailable:
+            return low  # the next compaction archives them
+        try:
+            if self._archive is None:
+                self._archive = await self._writer.run(open_archive, self._config, self._storage)
+            await self._writer.run(self._archive.append, entries)
+        except StorageError as error:
+            self._logger.error(  # noqa: TRY400 - the message contains the cause
+                "archiving the entries from %d on failed, so the log is not compacted: %s",
+                low, error,
+            )  # fmt: skip
+            return low
+        return entries[-1].end
+
+
+def open_archive(config: Config, storage: StableStorage) -> LogArchive:
+    """Open the archive of the log in `storage`.
+
+    If `Config.compacted_log_dir` has the archive of another store, for example because this machine
+    lost its disk and joined with a new id, the archive is in a subdirectory.
+
+    Raises:
+        StorageError: the archive cannot be read or created.
+    """
+    identity = storage.identity()
+    if identity is None:
+        raise StorageError("the log was not initialized, so it cannot be archived")
+    assert config.compacted_log_dir is not None
+    path = Path(config.compacted_log_dir)
+    max_bytes = config.compacted_log_size_threshold
+    try:
+        return LogArchive(storage.archive_folder(path), identity, max_bytes)
+    except StorageIdentityMismatch:
+        # The name is a fingerprint, because paths appear in logs, and the store id is secret.
+        folder = storage.archive_folder(path / fingerprint(identity.store_id)[1:])
+        return LogArchive(folder, identity, max_bytes)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -327,76 +395,3 @@ def _read_entry(file: BinaryIO, segment: Segment, index: int) -> Entry:
 
 def _corrupted(segment: Segment, problem: str) -> StorageCorrupted:
     return StorageCorrupted(f"{segment.path} is corrupted: {problem}")
-
-
-# ==================================================================================================
-"""Archiver: copies entries to the log archive before the compaction deletes them."""
-
-
-#: Maximum size of the entries that are read and archived together.
-_ARCHIVE_BATCH_BYTES: Final = 16 << 20
-
-
-class Archiver:
-    """Copies entries to the log archive before they are compacted, if `Config` enables it.
-
-    It uses the snapshot thread, so that appends to the log are not delayed.
-    """
-
-    def __init__(
-        self, config: Config, storage: StableStorage, writer: SerialExecutor, logger: logging.Logger
-    ) -> None:
-        self._config = config
-        self._storage = storage
-        self._writer = writer
-        self._logger = logger
-        self._archive: LogArchive | None = None
-
-    async def archive(self, low: int, high: int) -> int:
-        """Archive the first entries of `[low, high)`; return the index before which to compact.
-
-        The result is `low` if no entry could be archived. The log then keeps the entries.
-
-        Raises:
-            StorageError: the log cannot be read.
-        """
-        if self._config.compacted_log_dir is None:
-            return high
-        try:
-            entries = await self._writer.run(self._storage.entries, low, high, _ARCHIVE_BATCH_BYTES)
-        except LogTemporarilyUnavailable:
-            return low  # the next compaction archives them
-        try:
-            if self._archive is None:
-                self._archive = await self._writer.run(open_archive, self._config, self._storage)
-            await self._writer.run(self._archive.append, entries)
-        except StorageError as error:
-            self._logger.error(  # noqa: TRY400 - the message contains the cause
-                "archiving the entries from %d on failed, so the log is not compacted: %s",
-                low, error,
-            )  # fmt: skip
-            return low
-        return entries[-1].end
-
-
-def open_archive(config: Config, storage: StableStorage) -> LogArchive:
-    """Open the archive of the log in `storage`.
-
-    If `Config.compacted_log_dir` has the archive of another store, for example because this machine
-    lost its disk and joined with a new id, the archive is in a subdirectory.
-
-    Raises:
-        StorageError: the archive cannot be read or created.
-    """
-    identity = storage.identity()
-    if identity is None:
-        raise StorageError("the log was not initialized, so it cannot be archived")
-    assert config.compacted_log_dir is not None
-    path = Path(config.compacted_log_dir)
-    max_bytes = config.compacted_log_size_threshold
-    try:
-        return LogArchive(storage.archive_folder(path), identity, max_bytes)
-    except StorageIdentityMismatch:
-        # The name is a fingerprint, because paths appear in logs, and the store id is secret.
-        folder = storage.archive_folder(path / fingerprint(identity.store_id)[1:])
-        return LogArchive(folder, identity, max_bytes)

@@ -17,6 +17,8 @@ when the file is read. Step 2 may also never come, because the node can reject a
 The node then calls `discard`. A file whose message was lost before the core saw it is deleted after
 more than eight other snapshots (`PendingSnapshots`).
 
+`RestartFiles` has the other files of this directory, which a node leaves for its next start.
+
 Invariants:
 
 - The file that the log names is complete and synced, and its data never changes.
@@ -71,6 +73,14 @@ _RECOVERY_HINT: Final = (
 )
 #: Returns a random hexadecimal id of the given number of bytes. The simulation passes a seeded one.
 MakeId: TypeAlias = Callable[[int], str]
+
+STOP_SUFFIX: Final = ".stop"
+#: The index and the term of the last entry in the state, the checksum of the file, and the digest
+#: of the state, if it has one.
+_STOP_NAME: Final = re.compile(r"(\d{1,20})-(\d{1,20})-([0-9a-f]{8})([0-9a-f]{32}|)\.stop")
+_NOTE_NAME: Final = re.compile(r"(\w+)-(\d{1,20})-(\w*)\.note")
+CONFLICT_FILE: Final = "CONFLICT"
+REPLACED_FILE: Final = "REPLACED"
 
 
 class SnapshotFiles:
@@ -432,89 +442,29 @@ class CheckedFile(io.RawIOBase):
             raise _wrong_contents(self._path, self._descriptor, (self._checked, self._crc32))
 
 
-def name_of(file_id: str) -> str:
-    """Return the name of the finished file `file_id`."""
-    return file_id + FINISHED_SUFFIX
-
-
-def check_file(directory: Directory, descriptor: SnapshotDescriptor, name: str = "") -> None:
-    """Read the whole file, and check that it matches `descriptor`.
-
-    Raises:
-        StorageCorrupted: it is missing, or has another size or checksum.
-        StorageError: the disk cannot read it.
-    """
-    name = name or name_of(descriptor.file_id)
-    try:
-        with CheckedFile(directory, descriptor, name) as file:
-            buffer = bytearray(_READ_BYTES)
-            while file.readinto(buffer):
-                pass
-    except OSError as error:
-        raise _read_error(directory.path / name, error) from error
-
-
-def _read_error(path: Path, error: OSError) -> StorageError:
-    """Return StorageCorrupted for a missing file, or StorageError for a disk error."""
-    if isinstance(error, FileNotFoundError):
-        return StorageCorrupted(f"snapshot file {path} is missing. {_RECOVERY_HINT}")
-    return from_os_error(error, path, "read")
-
-
-def _wrong_contents(
-    path: Path, descriptor: SnapshotDescriptor, found: tuple[int, int]
-) -> StorageCorrupted:
-    """Return the error for a file with the size and crc32 in `found`."""
-    return StorageCorrupted(
-        f"snapshot file {path} is corrupted: it has {found[0]} bytes and checksum {found[1]:08x} "
-        f"instead of {descriptor.size_bytes} bytes and {descriptor.crc32:08x}. {_RECOVERY_HINT}"
-    )
-
-
-# ==================================================================================================
-"""RestartFiles: the files that a node leaves for its next start.
-
-See the decision "The snapshot of a stop".
-
-This module only saves, finds, checks and deletes four kinds of files. All are in the directory of
-the snapshot files:
-
-- The stop snapshot has the state at the last clean stop. A start that restores it need not apply
-  the entries up to its index again. `features/stop_snapshot.py` writes the data, and decides
-  whether a start uses it. The stop snapshot does not replace the latest snapshot, because a
-  rollback to an earlier release may need that one.
-- A *note* is an empty file whose name has an index and a text, so that it changes atomically.
-  `approval_notes.py`, `digest_check.py` and `mixed_releases.py` in `node/apply` each write one.
-- The file `CONFLICT` prevents the start after CommittedLogConflict. The log can have the only
-  copy of acknowledged writes, and a snapshot of the leader could replace it after a restart.
-- The file `REPLACED` prevents the start of an old member that has stopped for a recovered cluster.
-  Otherwise restarted old members could elect a leader while that cluster is down.
-
-The log does not refer to a stop snapshot, so the file name contains all metadata. For example,
-`120-3-1c291ca3.stop` is the state after the entry with index 120 and term 3, and the crc32 of the
-file is 1c291ca3. If the state machine provides a digest of its state, 32 hexadecimal digits for it
-follow the crc32. One rename therefore stores the data and the metadata atomically. Earlier stop
-snapshots are deleted afterwards. The whole file is checked before the state machine reads from it.
-"""
-
-
-STOP_SUFFIX: Final = ".stop"
-#: The index and the term of the last entry in the state, the checksum of the file, and the digest
-#: of the state, if it has one.
-_STOP_NAME: Final = re.compile(r"(\d{1,20})-(\d{1,20})-([0-9a-f]{8})([0-9a-f]{32}|)\.stop")
-_NOTE_NAME: Final = re.compile(r"(\w+)-(\d{1,20})-(\w*)\.note")
-CONFLICT_FILE: Final = "CONFLICT"
-REPLACED_FILE: Final = "REPLACED"
-
-
-def checksum_in_name(name: str) -> int | None:
-    """Return the crc32 in the file name of a stop snapshot, or None for another name."""
-    match = _STOP_NAME.fullmatch(name)
-    return int(match[3], 16) if match else None
-
-
 class RestartFiles:
-    """The snapshot of the last clean stop, the notes, and the files that mark a wrong log.
+    """The files that a node leaves for its next start (decision "The snapshot of a stop").
+
+    This class only saves, finds, checks and deletes four kinds of files. All are in the directory
+    of the snapshot files:
+
+    - The stop snapshot has the state at the last clean stop. A start that restores it need not
+      apply the entries up to its index again. `features/stop_snapshot.py` writes the data, and
+      decides whether a start uses it. The stop snapshot does not replace the latest snapshot,
+      because a rollback to an earlier release may need that one.
+    - A *note* is an empty file whose name has an index and a text, so that it changes atomically.
+      `ApprovalNotes`, `DigestCheck` and `MixedReleases` each write one.
+    - The file `CONFLICT` prevents the start after CommittedLogConflict. The log can have the only
+      copy of acknowledged writes, and a snapshot of the leader could replace it after a restart.
+    - The file `REPLACED` prevents the start of an old member that has stopped for a recovered
+      cluster. Otherwise restarted old members could elect a leader while that cluster is down.
+
+    The log does not refer to a stop snapshot, so the file name contains all metadata. For example,
+    `120-3-1c291ca3.stop` is the state after the entry with index 120 and term 3, and the crc32 of
+    the file is 1c291ca3. If the state machine provides a digest of its state, 32 hexadecimal digits
+    for it follow the crc32. One rename therefore stores the data and the metadata atomically.
+    Earlier stop snapshots are deleted afterwards. The whole file is checked before the state
+    machine reads from it.
 
     The log does not refer to these files, so an operator can delete them. All methods can block,
     and raise StorageError.
@@ -625,3 +575,48 @@ class RestartFiles:
         """Return the names of the stop snapshots, the newest last."""
         matches = filter(None, map(_STOP_NAME.fullmatch, self._names()))
         return sorted(matches, key=lambda match: int(match[1]))
+
+
+def name_of(file_id: str) -> str:
+    """Return the name of the finished file `file_id`."""
+    return file_id + FINISHED_SUFFIX
+
+
+def checksum_in_name(name: str) -> int | None:
+    """Return the crc32 in the file name of a stop snapshot, or None for another name."""
+    match = _STOP_NAME.fullmatch(name)
+    return int(match[3], 16) if match else None
+
+
+def check_file(directory: Directory, descriptor: SnapshotDescriptor, name: str = "") -> None:
+    """Read the whole file, and check that it matches `descriptor`.
+
+    Raises:
+        StorageCorrupted: it is missing, or has another size or checksum.
+        StorageError: the disk cannot read it.
+    """
+    name = name or name_of(descriptor.file_id)
+    try:
+        with CheckedFile(directory, descriptor, name) as file:
+            buffer = bytearray(_READ_BYTES)
+            while file.readinto(buffer):
+                pass
+    except OSError as error:
+        raise _read_error(directory.path / name, error) from error
+
+
+def _read_error(path: Path, error: OSError) -> StorageError:
+    """Return StorageCorrupted for a missing file, or StorageError for a disk error."""
+    if isinstance(error, FileNotFoundError):
+        return StorageCorrupted(f"snapshot file {path} is missing. {_RECOVERY_HINT}")
+    return from_os_error(error, path, "read")
+
+
+def _wrong_contents(
+    path: Path, descriptor: SnapshotDescriptor, found: tuple[int, int]
+) -> StorageCorrupted:
+    """Return the error for a file with the size and crc32 in `found`."""
+    return StorageCorrupted(
+        f"snapshot file {path} is corrupted: it has {found[0]} bytes and checksum {found[1]:08x} "
+        f"instead of {descriptor.size_bytes} bytes and {descriptor.crc32:08x}. {_RECOVERY_HINT}"
+    )

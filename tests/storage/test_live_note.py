@@ -6,14 +6,14 @@ import sys
 
 import pytest
 
-from raftify.storage import interface as live_note
-from raftify.storage.interface import NOTE_LENGTH, open_live_note
+from raftify.storage import backend as live_note
+from raftify.storage.backend import NOTE_LENGTH, open_live_note
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the folder")
 
 WRITER = """
 import os, sys
-from raftify.storage.interface import open_live_note
+from raftify.storage.backend import open_live_note
 open_live_note(sys.argv[1]).numbers[-1] = 2**64 - 1
 os.kill(os.getpid(), 9)
 """

@@ -9,12 +9,14 @@ on the event loop. Three classes make the calls:
     MachineReads         `query`, `digest`, and the functions of `read` and `wait_for`
     SnapshotCalls        `snapshot` and `write_snapshot`
 
+The lock is a `CallLock`. `Durations` records how long the calls take.
+
 Invariants:
 
 - The calls do not overlap. If the caller of a read or a snapshot is cancelled, the lock is held
   until the thread has returned. But `write_snapshot` can return a function for the slow part of its
   work. That function runs beside other calls, on the snapshot thread. And a query in a view needs
-  the lock only to open that view; see `view_queries.py`.
+  the lock only to open that view; see `ViewQueries`.
 - SystemExit and a CancelledError from a method's own code count as ordinary exceptions.
 """
 
@@ -51,6 +53,9 @@ from raftify.state_machine.time_source import NO_SOURCE, TimeSource
 P = ParamSpec("P")
 T = TypeVar("T")
 Work = Coroutine[Any, Any, T]
+
+#: At most this many waiting tasks are awake, so that they do not block the event loop for long.
+_MAX_AWAKE: Final = 64
 
 
 class MachineCalls:
@@ -134,52 +139,24 @@ class MachineCalls:
         )
 
 
-def call_for_future(call: Callable[[], T]) -> T:
-    """Return the result of `call`, on a thread whose future receives it."""
-    try:
-        return call()
-    except StopIteration as error:
-        # A future of Python 3.11 cannot hold this exception, and would never be done.
-        raise RuntimeError("the method raised StopIteration") from error
-
-
-def call_to_end(function: Callable[..., object], *args: object) -> object:
-    """Return the result of a plain function. Raise TypeError if its body has not run."""
-    result = function(*args)
-    refuse_generator(result)
-    if inspect.iscoroutine(result):
-        result.close()
-        raise TypeError(
-            "it returned a coroutine, which the node does not run. Write a plain `def`. If "
-            "`apply` or `restore` is an `async def`, its decorators need one, too"
-        )
-    return result
-
-
-# ==================================================================================================
-"""CallLock: the lock of the state machine. Many tasks can pass it in one iteration.
-
-`asyncio.Lock` wakes one task at each release, and that task runs in the next iteration of the event
-loop. New tasks queue behind it. So after one long `apply`, only one query runs in each iteration.
-If the program uses 20 ms of each iteration, more than 50 queries per second wait ever longer.
-
-This lock wakes two tasks at each release. Example: A, B, C and D wait, and a release wakes A and B.
-A runs its query without waiting, and wakes C and D. B finds the lock free in the same iteration. So
-the number of tasks doubles in each iteration. If A still holds the lock, B waits again.
-
-Invariants:
-
-- Tasks get the lock in the order of their calls, so queries cannot starve `apply`.
-- While the lock is free, the first waiting task is awake.
-"""
-
-
-#: At most this many waiting tasks are awake, so that they do not block the event loop for long.
-_MAX_AWAKE: Final = 64
-
-
 class CallLock:
-    """A lock with the methods of `asyncio.Lock`."""
+    """A lock with the methods of `asyncio.Lock`. Many tasks can pass it in one iteration.
+
+    `asyncio.Lock` wakes one task at each release, and that task runs in the next iteration of the
+    event loop. New tasks queue behind it. So after one long `apply`, only one query runs in each
+    iteration. If the program uses 20 ms of each iteration, more than 50 queries per second wait
+    ever longer.
+
+    This lock wakes two tasks at each release. Example: A, B, C and D wait, and a release wakes A
+    and B. A runs its query without waiting, and wakes C and D. B finds the lock free in the same
+    iteration. So the number of tasks doubles in each iteration. If A still holds the lock, B waits
+    again.
+
+    Invariants:
+
+    - Tasks get the lock in the order of their calls, so queries cannot starve `apply`.
+    - While the lock is free, the first waiting task is awake.
+    """
 
     def __init__(self) -> None:
         self._is_locked = False
@@ -226,13 +203,12 @@ class CallLock:
             event.set()
 
 
-# ==================================================================================================
-"""Durations: how long the state machine has needed, to estimate a snapshot and an undo."""
-
-
 @dataclass(slots=True)
 class Durations:
-    """All values are seconds. Only the methods of this class change them."""
+    """How long the state machine has needed, to estimate a snapshot and an undo.
+
+    All values are seconds. Only the methods of this class change them.
+    """
 
     #: For how long the latest snapshot stopped `apply`, and how long it took in total. None if that
     #: is not known.
@@ -277,3 +253,25 @@ class Durations:
         """Drop the times of the first state, which say nothing about a state that has grown."""
         self.stall = None
         self.snapshot = None
+
+
+def call_for_future(call: Callable[[], T]) -> T:
+    """Return the result of `call`, on a thread whose future receives it."""
+    try:
+        return call()
+    except StopIteration as error:
+        # A future of Python 3.11 cannot hold this exception, and would never be done.
+        raise RuntimeError("the method raised StopIteration") from error
+
+
+def call_to_end(function: Callable[..., object], *args: object) -> object:
+    """Return the result of a plain function. Raise TypeError if its body has not run."""
+    result = function(*args)
+    refuse_generator(result)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(
+            "it returned a coroutine, which the node does not run. Write a plain `def`. If "
+            "`apply` or `restore` is an `async def`, its decorators need one, too"
+        )
+    return result

@@ -1,4 +1,14 @@
-"""The committed entries on their way to `apply`: their kinds, their queue and their stamps."""
+"""The committed entries on their way to `apply`: their kinds, their queue and their stamps.
+
+The log has proposals, internal commands, membership changes and the empty entries of new leaders.
+The functions read these entries and tell them apart, because `apply` receives only the proposals.
+
+`EntryQueue` keeps entries in memory for the applier, and `DecodedEntries` keeps their objects. Both
+only save work: reading an entry from the log, and decoding it. So any of their items can be
+dropped.
+
+`AppliedStamps` and `BatchSource` give `apply` and `migrate` the time and the seed of each entry.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +31,25 @@ from raftify.wire.old_formats import SessionEntry, has_header
 from raftify.wire.records import ResetTime, SetRelease, StateCommand, decode_command
 from raftify.wire.tags import PROPOSAL_MARK, Stamp, read_stamp
 
-# ==================================================================================================
-"""Reads committed entries from the log, and tells the proposals from the commands."""
-
-
 #: Maximum size of the entries that are read from the log and applied together.
 BATCH_BYTES: Final = 1 << 20
 #: Seconds until entries that the storage is still fetching are read again.
 FETCH_RETRY_INTERVAL: Final = 0.05
+
+#: Maximum number of entries that wait in memory. The applier reads the others from the log.
+_MAX_QUEUED_ENTRIES = 1 << 16
+#: Maximum number of batches that wait in memory. This limits their bytes, because
+#: `RaftConfig.max_committed_size_per_ready` limits the size of one batch.
+_MAX_QUEUED_BATCHES: Final = 16
+#: Waiting batches are joined up to this number of entries. A larger batch would gain nothing.
+_JOINED_ENTRIES: Final = 256
+
+#: The next step after `StampMissing`.
+RAISE_THE_VERSION: Final = (
+    "Entries from before release 0.4 have no time and no random values. Raise `machine_version`, "
+    "and use `now`, `random` and `uuid4` only when `cluster_version` has reached the new version"
+)
+_INDEX: Final = itemgetter(0)
 
 
 async def read_log(storage: StableStorage, after: int, last: int) -> AsyncGenerator[list[Entry]]:
@@ -115,22 +136,6 @@ def count_first_term(entries: Sequence[Entry]) -> int:
     return count_entries(entries)
 
 
-# ==================================================================================================
-"""The entries that wait in memory for the applier, and their decoded objects.
-
-Both only save work: reading an entry from the log, and decoding it. So any of them can be dropped.
-"""
-
-
-#: Maximum number of entries that wait in memory. The applier reads the others from the log.
-_MAX_QUEUED_ENTRIES = 1 << 16
-#: Maximum number of batches that wait in memory. This limits their bytes, because
-#: `RaftConfig.max_committed_size_per_ready` limits the size of one batch.
-_MAX_QUEUED_BATCHES: Final = 16
-#: Waiting batches are joined up to this number of entries. A larger batch would gain nothing.
-_JOINED_ENTRIES: Final = 256
-
-
 class EntryQueue:
     """Consecutive batches of entries, up to a limit."""
 
@@ -170,6 +175,13 @@ class EntryQueue:
         return None
 
 
+def _may_join(entries: list[Entry], later: list[Entry], target: int) -> bool:
+    """A joined batch can return to the queue, so its bytes need a limit, too."""
+    is_next = entries[-1].end == later[0].index <= target
+    is_few = count_entries(entries) < _JOINED_ENTRIES
+    return is_next and is_few and approximate_size(entries) < BATCH_BYTES
+
+
 class DecodedEntries:
     """The objects that a leader has decoded from its proposals, until it applies them.
 
@@ -200,40 +212,21 @@ class DecodedEntries:
         return term == self._term
 
 
-def _may_join(entries: list[Entry], later: list[Entry], target: int) -> bool:
-    """A joined batch can return to the queue, so its bytes need a limit, too."""
-    is_next = entries[-1].end == later[0].index <= target
-    is_few = count_entries(entries) < _JOINED_ENTRIES
-    return is_next and is_few and approximate_size(entries) < BATCH_BYTES
-
-
-# ==================================================================================================
-"""AppliedStamps: gives `apply` and `migrate` the time and the seed that the log has for an entry.
-
-An entry has the values of the last stamp at or before its index (`wire/tags.py`). Example: the
-entries 7 and 10 have stamps. The entries 7, 8 and 9 see the first one, also if entry 7 is rejected.
-A snapshot at index 8 stores that stamp, so entry 9 still sees it after a restore.
-
-The entries of release 0.3 have no stamp. If the program asks for the time of such an entry, the
-entry fails, also if the program catches the error. Otherwise a replay could silently give an
-acknowledged write another effect.
-"""
-
-
-#: The next step after `StampMissing`.
-RAISE_THE_VERSION: Final = (
-    "Entries from before release 0.4 have no time and no random values. Raise `machine_version`, "
-    "and use `now`, `random` and `uuid4` only when `cluster_version` has reached the new version"
-)
-_INDEX: Final = itemgetter(0)
-
-
 class StampMissing(ConfigError):
     """The program has used `now`, `random` or `uuid4` for an entry without a stamp."""
 
 
 class AppliedStamps:
-    """The stamp of the state, and those in the batch that is applied next. The runner sets both."""
+    """The stamp of the state, and those in the batch that is applied next. The runner sets both.
+
+    An entry has the values of the last stamp at or before its index (`wire/tags.py`). Example: the
+    entries 7 and 10 have stamps. The entries 7, 8 and 9 see the first one, also if entry 7 is
+    rejected. A snapshot at index 8 stores that stamp, so entry 9 still sees it after a restore.
+
+    The entries of release 0.3 have no stamp. If the program asks for the time of such an entry, the
+    entry fails, also if the program catches the error. Otherwise a replay could silently give an
+    acknowledged write another effect.
+    """
 
     def __init__(self) -> None:
         #: The last stamp of the applied entries. A snapshot stores it.

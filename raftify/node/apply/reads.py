@@ -7,6 +7,9 @@ Example: the applier passes the entries 7 to 500, and a query arrives. After 20 
 reached entry 90, and frees the lock. The query gets the lock, and sees the state at index 90. The
 applier then passes the entries from 91 on.
 
+Queries arrive in batches. `machine_queries` chooses the class that passes them to `MachineReads`:
+`_ThreadQueries`, `_CoroutineQueries` or `ViewQueries`.
+
 Invariants:
 
 - No read sees the state of an `apply` or `restore` that has raised or was cancelled. It waits for
@@ -63,6 +66,29 @@ _READS: Final = ("query", "read", "wait_for")
 #: The seconds between two tracebacks with one class and place. Each query can fail.
 _LOG_SECONDS: Final = 60.0
 _READ_INTERRUPTED: Final = "the node has stopped during the read"
+
+#: Maximum number of queries that are passed to the state machine's thread together.
+_MAX_QUERIES: Final = 1024
+#: Seconds for which a result can wait for a later slow query.
+_DELIVERY_SECONDS: Final = 0.02
+#: Seconds for which a slow coroutine can keep the responses of the other queries in memory.
+_CLEANUP_SECONDS: Final = 0.1
+
+#: The future of the response, and the data of the query or the function of a read.
+Query = tuple[asyncio.Future[Any], Any]
+#: Answers the first queries of the list or all of them, and removes those that are done.
+#:
+#: - It is called again until it has removed all queries from the list.
+#: - A query that is still in the list may be moved to the next leader; see `fail_waiting`.
+#: - Each future can be done at any time, because its caller has gone or its deadline has passed.
+#: - An exception of the function fails all queries of the batch that have no result.
+AnswerQueries = Callable[[list[Query]], Awaitable[None]]
+
+_Query = tuple[asyncio.Future[bytes], bytes]
+
+_VIEW_SECONDS: Final = 0.005
+#: A reader counts as slow after these seconds. It is checked again at this interval.
+_SLOW_SECONDS: Final = 0.02
 
 
 class MachineReads:
@@ -412,46 +438,26 @@ async def _until(deadline: float, timeout: float, step: Awaitable[T]) -> T:
         raise timed_out("the read has not ended", timeout) from None
 
 
-# ==================================================================================================
-"""Answers a batch of queries with the `query` method of the state machine.
-
-`ReadBatcher` waits until the state is new enough for a batch. It then passes the queries, each with
-a future, to one function of the type `AnswerQueries`. `machine_queries` returns this function for a
-state machine, in one of three forms.
-
-- A plain `query` runs on the state machine's thread. Up to 1,024 queries share one switch to that
-  thread. If they take long, the rest follows in another call, so that entries are applied between.
-- A `query` that is a coroutine function runs on the event loop, in tasks that the queries share.
-  It is cancelled if its caller has gone or its deadline has passed.
-- A plain `query` of a state machine with views runs beside `apply`; see `view_queries.py`.
-
-In the first two forms, only one query runs at a time. An exception in `query` fails only the future
-of that query, usually with QueryFailed.
-
-With a plain `apply`, the functions of `Raft.read` are queries of the first form (`thread_reads`).
-"""
-
-
-#: Maximum number of queries that are passed to the state machine's thread together.
-_MAX_QUERIES: Final = 1024
-#: Seconds for which a result can wait for a later slow query.
-_DELIVERY_SECONDS: Final = 0.02
-#: Seconds for which a slow coroutine can keep the responses of the other queries in memory.
-_CLEANUP_SECONDS: Final = 0.1
-
-#: The future of the response, and the data of the query or the function of a read.
-Query = tuple[asyncio.Future[Any], Any]
-#: Answers the first queries of the list or all of them, and removes those that are done.
-#:
-#: - It is called again until it has removed all queries from the list.
-#: - A query that is still in the list may be moved to the next leader; see `fail_waiting`.
-#: - Each future can be done at any time, because its caller has gone or its deadline has passed.
-#: - An exception of the function fails all queries of the batch that have no result.
-AnswerQueries = Callable[[list[Query]], Awaitable[None]]
-
-
 def machine_queries(reads: MachineReads, background: BackgroundTasks) -> AnswerQueries:
-    """Return the function that answers queries with the state machine's `query`."""
+    """Return the function that answers queries with the state machine's `query`.
+
+    `ReadBatcher` waits until the state is new enough for a batch. It then passes the queries, each
+    with a future, to one function of the type `AnswerQueries`. This function has one of three
+    forms.
+
+    - A plain `query` runs on the state machine's thread. Up to 1,024 queries share one switch to
+      that thread. If they take long, the rest follows in another call, so that entries are applied
+      between.
+    - A `query` that is a coroutine function runs on the event loop, in tasks that the queries
+      share. It is cancelled if its caller has gone or its deadline has passed.
+    - A plain `query` of a state machine with views runs beside `apply`; see `ViewQueries`.
+
+    In the first two forms, only one query runs at a time. An exception in `query` fails only the
+    future of that query, usually with QueryFailed.
+
+    With a plain `apply`, the functions of `Raft.read` are queries of the first form
+    (`thread_reads`).
+    """
     if inspect.iscoroutinefunction(reads.state_machine.query):
         return _CoroutineQueries(reads, background).answer
     if reads.readers:
@@ -631,34 +637,24 @@ def _has_variables(expected: contextvars.Context) -> bool:
         return False
 
 
-# ==================================================================================================
-"""ViewQueries: answers queries beside `apply`, for a state machine with `has_views`.
-
-A query under the lock of the state machine delays each write. A *view* is a state that later
-entries do not change, such as a read transaction. So a query needs the lock only to open one.
-
-Example: a report and 50 small queries wait. A reader thread opens a view at index 7, and begins the
-report. Entry 8 is applied meanwhile. After 20 ms, the small queries return to the queue, and a
-second reader answers them in a view at index 8. At its deadline, the report is interrupted.
-
-Invariants:
-
-- A view is opened under the lock, so it has a state that a query under the lock could have seen:
-  no part of a batch, no failed entry, and no state of an undo.
-- A view answers only queries that have waited before it was opened. So it has their read index.
-- A further reader starts only if all others are slow, because threads compete for the GIL.
-"""
-
-
-_Query = tuple[asyncio.Future[bytes], bytes]
-
-_VIEW_SECONDS: Final = 0.005
-#: A reader counts as slow after these seconds. It is checked again at this interval.
-_SLOW_SECONDS: Final = 0.02
-
-
 class ViewQueries:
-    """The queue of the queries, and a task for each reader thread that is in use."""
+    """Answers queries beside `apply`, with a queue and a task for each reader thread in use.
+
+    A query under the lock of the state machine delays each write. A *view* is a state that later
+    entries do not change, such as a read transaction. So a query needs the lock only to open one.
+
+    Example: a report and 50 small queries wait. A reader thread opens a view at index 7, and begins
+    the report. Entry 8 is applied meanwhile. After 20 ms, the small queries return to the queue,
+    and a second reader answers them in a view at index 8. At its deadline, the report is
+    interrupted.
+
+    Invariants:
+
+    - A view is opened under the lock, so it has a state that a query under the lock could have
+      seen: no part of a batch, no failed entry, and no state of an undo.
+    - A view answers only queries that have waited before it was opened. So it has their read index.
+    - A further reader starts only if all others are slow, because threads compete for the GIL.
+    """
 
     def __init__(self, reads: MachineReads, background: BackgroundTasks) -> None:
         self._reads = reads

@@ -1,4 +1,11 @@
-"""Chooses when the leader sends: new commit indexes, and old entries."""
+"""Chooses when the leader sends what the core would send at once.
+
+Each message costs the leader and the follower time that the writes of clients need. So two classes
+delay the messages that no caller waits for:
+
+- `CommitBroadcaster` tells the followers how far they may apply.
+- `CatchUpPacer` limits the rate of old entries for a follower that lags.
+"""
 
 from __future__ import annotations
 
@@ -15,27 +22,6 @@ from raftify.core.types import Message, Role
 from raftify.errors import NodeStopped
 from raftify.node.shared.context import NodeContext
 
-# ==================================================================================================
-"""CommitBroadcaster: chooses when the leader tells the followers how far they may apply.
-
-A follower applies an entry only when it knows that the entry is committed, and that the leader has
-applied it. A message after each batch would double the number of messages without need, because a
-later append has both indexes, too. So a node turns the messages of the core off
-(`skip_bcast_commit`), and this module chooses the time of each approval.
-
-Steady writes: a batch costs a follower as much as dozens of entries, and with SQLite a commit. So
-the appends approve further entries only after an interval, and the follower applies them together.
-
-No further append: the leader applies entry 7, and no append approves it soon. The leader then sends
-heartbeats. While further entries are on their way, it waits for the whole interval, because the
-append after them has the approval, too. After an idle time, another append is unlikely, so it sends
-the index at once, for `wait_for`.
-
-A follower waits: it has forwarded a proposal or a read, and its caller continues only when the
-follower has applied some entry. The leader then sends appends as soon as it has applied that entry.
-"""
-
-
 #: Seconds after the last batch until an idle leader sends its applied index.
 _DELAY: Final = 0.01
 #: The least seconds between two approvals in appends, unless a follower waits.
@@ -43,9 +29,37 @@ _INTERVAL: Final = 0.025
 #: Seconds without a batch after which a leader counts as idle.
 _IDLE_SECONDS: Final = 0.1
 
+#: Bytes of the appends of one step. A step has at least one append, which can be larger.
+_STEP_BYTES: Final = 1 << 20
+#: The most steps that a follower has not acknowledged. They must fit into the send queue.
+_MAX_STEPS: Final = 16
+#: While clients write, a follower receives this number of old entries for each new one, but at
+#: least `_MIN_RATE` per second.
+_SPEED: Final = 1.5
+_MIN_RATE: Final = 50_000
+
 
 class CommitBroadcaster:
-    """Sends messages if the followers lack the applied index of this leader."""
+    """Sends messages if the followers lack the applied index of this leader.
+
+    A follower applies an entry only when it knows that the entry is committed, and that the leader
+    has applied it. A message after each batch would double the number of messages without need,
+    because a later append has both indexes, too. So a node turns the messages of the core off
+    (`skip_bcast_commit`), and this class chooses the time of each approval.
+
+    Steady writes: a batch costs a follower as much as dozens of entries, and with SQLite a commit.
+    So the appends approve further entries only after an interval, and the follower applies them
+    together.
+
+    No further append: the leader applies entry 7, and no append approves it soon. The leader then
+    sends heartbeats. While further entries are on their way, it waits for the whole interval,
+    because the append after them has the approval, too. After an idle time, another append is
+    unlikely, so it sends the index at once, for `wait_for`.
+
+    A follower waits: it has forwarded a proposal or a read, and its caller continues only when the
+    follower has applied some entry. The leader then sends appends as soon as it has applied that
+    entry.
+    """
 
     def __init__(self, context: NodeContext) -> None:
         self._state = context.state
@@ -120,45 +134,6 @@ class CommitBroadcaster:
             self._send(RawNode.ping)
 
 
-# ==================================================================================================
-"""CatchUpPacer: limits the rate at which the leader sends old entries to a follower.
-
-A follower that was down can lack millions of entries. The core would read `max_inflight_msgs`
-appends for it from the disk at once. That blocks the event loop for seconds, and the leader can
-lose its leadership.
-
-So the leader *holds* a follower after an append that ends before the commit index: it sets the
-core's limit of appends in flight for this follower to 0. `process` then raises the limit for a
-moment to send one *step*: about 1 MiB of appends, but at least one append. The delay before the
-next step depends on the number of entries that were sent.
-
-Example: the commit index is 900,000, and node 2 has 100,000 entries. A step sends 3,000 entries.
-The next step follows after 60 ms (50,000 entries per second) or after 2,000 new commits (1.5 old
-entries for each new one), whichever is first. So the limit lets node 2 gain on the leader at any
-write rate. If nothing was committed for 0.1 s, each iteration of ReadyLoop sends a step, because
-the cluster is idle or needs node 2 for its quorum.
-
-Invariants:
-
-- No step raises the appends in flight beyond 16 steps, or beyond `max_inflight_msgs`. Further
-  steps wait for the follower's acknowledgements, also in an idle cluster.
-- The normal limit returns when all committed entries were sent to the follower, when it is no
-  longer a member, or when this node no longer leads.
-- Heartbeats and the appends that probe a follower's log are not delayed. If the next entries were
-  compacted during a hold, the next step starts the snapshot.
-"""
-
-
-#: Bytes of the appends of one step. A step has at least one append, which can be larger.
-_STEP_BYTES: Final = 1 << 20
-#: The most steps that a follower has not acknowledged. They must fit into the send queue.
-_MAX_STEPS: Final = 16
-#: While clients write, a follower receives this number of old entries for each new one, but at
-#: least `_MIN_RATE` per second.
-_SPEED: Final = 1.5
-_MIN_RATE: Final = 50_000
-
-
 @dataclass(slots=True)
 class _Hold:
     """The next step is due at `time`, or as soon as the commit index reaches `committed`."""
@@ -168,7 +143,32 @@ class _Hold:
 
 
 class CatchUpPacer:
-    """Holds and continues the replication to followers that lag. Only ReadyLoop calls it."""
+    """Holds and continues the replication to followers that lag. Only ReadyLoop calls it.
+
+    A follower that was down can lack millions of entries. The core would read `max_inflight_msgs`
+    appends for it from the disk at once. That blocks the event loop for seconds, and the leader can
+    lose its leadership.
+
+    So the leader *holds* a follower after an append that ends before the commit index: it sets the
+    core's limit of appends in flight for this follower to 0. `process` then raises the limit for a
+    moment to send one *step*: about 1 MiB of appends, but at least one append. The delay before the
+    next step depends on the number of entries that were sent.
+
+    Example: the commit index is 900,000, and node 2 has 100,000 entries. A step sends 3,000
+    entries. The next step follows after 60 ms (50,000 entries per second) or after 2,000 new
+    commits (1.5 old entries for each new one), whichever is first. So the limit lets node 2 gain on
+    the leader at any write rate. If nothing was committed for 0.1 s, each iteration of ReadyLoop
+    sends a step, because the cluster is idle or needs node 2 for its quorum.
+
+    Invariants:
+
+    - No step raises the appends in flight beyond 16 steps, or beyond `max_inflight_msgs`. Further
+      steps wait for the follower's acknowledgements, also in an idle cluster.
+    - The normal limit returns when all committed entries were sent to the follower, when it is no
+      longer a member, or when this node no longer leads.
+    - Heartbeats and the appends that probe a follower's log are not delayed. If the next entries
+      were compacted during a hold, the next step starts the snapshot.
+    """
 
     def __init__(self, context: NodeContext, raw: RawNode) -> None:
         settings = context.config.raft_config

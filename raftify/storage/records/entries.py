@@ -18,6 +18,8 @@ It also stops at its limit of bytes, so the caller must be prepared to call it a
 All functions work within a transaction of the caller. They do not check the rules of Raft (see
 `log_state.py`), and do not write the record `state` (see `metadata.py`).
 
+`EntryCache` keeps the last entries in memory, so that most reads need no block.
+
 Invariants:
 
 - Each block begins at the index after the block before it, and has that block's checksum. The
@@ -42,6 +44,16 @@ from raftify.storage.records import metadata as records
 
 #: Bytes after which a caller that reads many entries should begin a new transaction.
 READ_BYTES: Final = 1 << 20
+
+#: Estimated memory for a cached entry, in addition to twice its encoded size (its data and its
+#: encoded form). Measured with tracemalloc on CPython 3.11.
+_ENTRY_OVERHEAD_BYTES: Final = 300
+#: A cache that exceeds a limit is reduced to this share of the limit. Each reduction copies the
+#: lists, so it must not happen at each append.
+_CACHE_SHARE_KEPT: Final = 0.75
+#: Limit of the number of entries. With more, a reduction of the cache and Python's garbage
+#: collection delay writes by 10 ms and more.
+_MAX_CACHED_ENTRIES: Final = 1 << 14
 
 
 def read_blocks(
@@ -202,45 +214,30 @@ def delete_compacted(
     return True
 
 
-# ==================================================================================================
-"""`EntryCache`: the last entries of a log in memory.
-
-Most reads need only recent entries: the leader sends them to the followers, and the applier applies
-them. The cache returns them without a transaction and without decoding. It begins empty, and only
-appends fill it. `store.py` reads older entries from the database. The cache has a limit for its
-estimated memory, and one of 16,384 entries. Above a limit, it drops the oldest entries until a
-quarter of the limit is free.
-
-Readers on other threads use a cache without a lock while the storage thread adds entries. So a
-cache only grows at its end, and each removal creates a new cache. For example, a reader has a cache
-with the entries 5 to 9. The storage thread appends entry 10 to the same object, which the reader
-ignores. If the cache now exceeds its limit, `extended` returns a new cache, for example with the
-entries 7 to 10. The reader still finds entry 5 in the old one. If a new leader replaces the last
-entries, `without_from` also returns a new cache.
-
-Invariants:
-
-- The entries are consecutive. Those of the newest cache end with the last entry of the log.
-- An entry in a cache is never replaced or removed.
-- The cache does not know the bounds of the log, and can still have compacted entries. So a reader
-  checks each index against the state that it has taken together with the cache (`_View` in
-  `store.py`).
-"""
-
-
-#: Estimated memory for a cached entry, in addition to twice its encoded size (its data and its
-#: encoded form). Measured with tracemalloc on CPython 3.11.
-_ENTRY_OVERHEAD_BYTES: Final = 300
-#: A cache that exceeds a limit is reduced to this share of the limit. Each reduction copies the
-#: lists, so it must not happen at each append.
-_CACHE_SHARE_KEPT: Final = 0.75
-#: Limit of the number of entries. With more, a reduction of the cache and Python's garbage
-#: collection delay writes by 10 ms and more.
-_MAX_CACHED_ENTRIES: Final = 1 << 14
-
-
 class EntryCache:
-    """The last entries of the log, decoded, with their encoded sizes."""
+    """The last entries of the log, decoded, with their encoded sizes.
+
+    Most reads need only recent entries: the leader sends them to the followers, and the applier
+    applies them. The cache returns them without a transaction and without decoding. It begins
+    empty, and only appends fill it. `store.py` reads older entries from the database. The cache has
+    a limit for its estimated memory, and one of 16,384 entries. Above a limit, it drops the oldest
+    entries until a quarter of the limit is free.
+
+    Readers on other threads use a cache without a lock while the storage thread adds entries. So a
+    cache only grows at its end, and each removal creates a new cache. For example, a reader has a
+    cache with the entries 5 to 9. The storage thread appends entry 10 to the same object, which the
+    reader ignores. If the cache now exceeds its limit, `extended` returns a new cache, for example
+    with the entries 7 to 10. The reader still finds entry 5 in the old one. If a new leader
+    replaces the last entries, `without_from` also returns a new cache.
+
+    Invariants:
+
+    - The entries are consecutive. Those of the newest cache end with the last entry of the log.
+    - An entry in a cache is never replaced or removed.
+    - The cache does not know the bounds of the log, and can still have compacted entries. So a
+      reader checks each index against the state that it has taken together with the cache (`_View`
+      in `store.py`).
+    """
 
     __slots__ = ("_base", "_entries", "_sums", "first")
 

@@ -1,8 +1,8 @@
 """The byte format of the records in a log directory.
 
 A record is a key with its value. This module encodes and decodes records, and checks their own
-checksums. `entry_blocks.py` and `metadata.py` read and write them, and detect stale ones. All
-backends store the same records. There are two databases, `log` and `meta`. Numbers are unsigned and
+checksums. `entries.py` and `metadata.py` read and write them, and detect stale ones. All backends
+store the same records. There are two databases, `log` and `meta`. Numbers are unsigned and
 little-endian unless stated otherwise.
 
 `log` contains the entries. Each record is a block of consecutive entries:
@@ -31,7 +31,7 @@ The reason is that py-lmdb releases the GIL in every call, and must wait to get 
     membership      protobuf message Membership
     snapshot        protobuf message eraftpb.Snapshot: the latest snapshot without its file
     store_id/<id>   proof of the store id of the node with this id, in UTF-8
-    origin          JSON object: inode number and birth time of the file ORIGIN (see `origin.py`)
+    origin          JSON object: inode number and birth time of the file ORIGIN (see `Origin`)
     tail            8 bytes: number of the last tail record whose entries the database contains;
                     1 byte: 1 if the file `log.tail` is in use (see `tail.py`)
 

@@ -69,17 +69,17 @@ from raftify.storage.backend import (
     LOG_NAMES,
     UNLIMITED,
     Environment,
+    LiveNote,
     MeasuredEnvironment,
     StorageSpace,
+    open_live_note,
     os_errors,
     restrict,
 )
 from raftify.storage.interface import (
-    LiveNote,
     StableStorage,
     StoreIdentity,
     WriteBatch,
-    open_live_note,
 )
 from raftify.storage.log_state import (
     MAX_RECOVERED_TERM,
@@ -121,6 +121,10 @@ _TRANSACTIONS_UNTIL_REUSE: Final = 2
 #: Seconds that a reader waits for `_publish` after a commit. This normally takes microseconds, but
 #: the operating system can suspend the writer in between.
 _PUBLISH_TIMEOUT: Final = 10.0
+
+#: Maximum bytes of the entries that are read at once.
+_BATCH_BYTES: Final = 16 << 20
+_ADVICE: Final = "Recover another node or restore a backup. To use this data anyway, add --force"
 
 
 class RecordStorage(StableStorage):
@@ -783,21 +787,11 @@ class _StaleView(Exception):
     """A write has replaced or compacted the entries to read. The reader must use the new view."""
 
 
-# ==================================================================================================
-"""Checks the data of a stopped node before a recovery makes it the only copy.
-
-All machines that join the recovered cluster receive the state of this node, and the operator then
-discards the other directories. So a damaged state must be found while the others exist.
-"""
-
-
-#: Maximum bytes of the entries that are read at once.
-_BATCH_BYTES: Final = 16 << 20
-_ADVICE: Final = "Recover another node or restore a backup. To use this data anyway, add --force"
-
-
 def check_recoverable(storage: StableStorage, files: SnapshotFiles, *, was_copied: bool) -> None:
     """Read the latest snapshot and the entries after it, and check the files beside them.
+
+    All machines that join the recovered cluster receive the state of this node, and the operator
+    then discards the other directories. So a damaged state must be found while the others exist.
 
     Raises:
         StorageCorrupted: the snapshot or an entry is damaged.

@@ -25,8 +25,7 @@ from raftify.errors import RaftifyError, StorageLocked
 from raftify.settings.config import Config
 from raftify.settings.peers import Membership
 from raftify.storage import LmdbStorage, StableStorage
-from raftify.storage.backend import UNLIMITED, StorageSpace
-from raftify.storage.interface import NOTE_LENGTH, LiveNote
+from raftify.storage.backend import NOTE_LENGTH, UNLIMITED, LiveNote, StorageSpace
 from raftify.storage.log_state import LogState
 from raftify.storage.records import format as schema
 from raftify.storage.records import metadata as records

@@ -22,7 +22,7 @@ _OPEN = """
 import re, sys, time
 from pathlib import Path
 from raftify.storage import LmdbStorage
-from raftify.storage.lmdb import pages
+from raftify.storage import lmdb as pages
 def verify(*args, _verify=pages.verify, **options):
     global start
     before = time.process_time()
