@@ -1,23 +1,23 @@
 """`MemStorage`, a storage in memory for tests and temporary clusters.
 
-It implements `StableStorage`, and also keeps the snapshot files in memory. All data is lost with
-the object. It checks each change with `log_state.py`, so it enforces the same rules of Raft as the
-storages on disk. It has no storage quota, and keeps no files for a restart. Readers take no lock:
-each change of the log publishes a new `_View` with the metadata and the entries, and a reader uses
-one view for its whole call.
+It implements `StableStorage`, and gives `SnapshotFiles` a directory in memory. All data is lost
+with the object. It checks each change with `log_state.py`, so it enforces the same rules of Raft as
+the storages on disk. It has no storage quota, and keeps no files for a restart. Readers take no
+lock: each change of the log publishes a new `_View` with the metadata and the entries, and a reader
+uses one view for its whole call.
 """
 
 from __future__ import annotations
 
+import errno
 import io
-import secrets
 import threading
-import zlib
 from dataclasses import dataclass
+from pathlib import Path
 from typing import BinaryIO
 
 from raftify.core.types import INVALID_ID, Entry, RaftState, Snapshot, limit_size
-from raftify.errors import SnapshotOutOfDate, StorageCorrupted, StorageError
+from raftify.errors import StorageError
 from raftify.settings.peers import Membership
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
 from raftify.storage.log_state import (
@@ -29,8 +29,8 @@ from raftify.storage.log_state import (
     plan_saved_snapshot,
     plan_write,
 )
-from raftify.storage.snapshot_files import PendingSnapshots
-from raftify.wire.records import SnapshotDescriptor, SnapshotSink
+from raftify.storage.snapshot_files import SnapshotFiles
+from raftify.wire.records import SnapshotSink
 
 
 class MemStorage(StableStorage):
@@ -43,9 +43,7 @@ class MemStorage(StableStorage):
     def __init__(self) -> None:
         self._identity: StoreIdentity | None = None
         self._store_ids: dict[int, str] = {}
-        #: The data of the finished snapshot files, by file id.
-        self._files: dict[str, bytes] = {}
-        self._pending = PendingSnapshots()
+        self._files = SnapshotFiles(_MemoryDirectory({}))
         self._write_lock = threading.Lock()
         #: None after `close`.
         self._view: _View | None = _View(LogState(), [], 1)
@@ -89,15 +87,7 @@ class MemStorage(StableStorage):
 
     def open_snapshot(self, snapshot: Snapshot) -> BinaryIO:
         self._current()
-        file_id = decode_descriptor(snapshot).file_id
-        if not file_id:
-            return io.BytesIO()
-        try:
-            return io.BytesIO(self._files[file_id])
-        except KeyError:
-            raise SnapshotOutOfDate(
-                f"snapshot file {file_id} was deleted: a newer snapshot replaced it"
-            ) from None
+        return self._files.open_for_reading(decode_descriptor(snapshot))
 
     def known_store_ids(self) -> dict[int, str]:
         self._current()
@@ -117,7 +107,8 @@ class MemStorage(StableStorage):
         with self._write_lock:
             view = self._initialized()
             change = plan_write(view.state, batch, view.term)
-            self._check_file(change.state.snapshot)
+            descriptor = decode_descriptor(change.state.snapshot)
+            self._files.check(descriptor)
             entries, first = view.entries, view.first
             if change.discard_all:
                 entries, first = [], change.state.compacted_index + 1
@@ -129,24 +120,25 @@ class MemStorage(StableStorage):
             entries += change.entries
             self._view = _View(change.state, entries, first)
             if change.state.snapshot is not view.state.snapshot:
-                self._set_latest(view.state.snapshot, change.state.snapshot)
+                self._files.set_latest(descriptor)
 
     def create_snapshot_sink(self, file_id: str = "") -> SnapshotSink:
         self._current()
-        return _MemorySink(self, file_id or secrets.token_hex(16))
+        return self._files.create_sink(file_id)
 
     def save_snapshot(self, snapshot: Snapshot) -> None:
         with self._write_lock:
             view = self._initialized()
             state = plan_saved_snapshot(view.state, snapshot, view.term)
-            self._check_file(snapshot)
+            descriptor = decode_descriptor(snapshot)
+            self._files.check(descriptor)
             self._view = _View(state, view.entries, view.first)
-            self._set_latest(view.state.snapshot, snapshot)
+            self._files.set_latest(descriptor)
 
     def discard_snapshot_file(self, file_id: str) -> None:
         with self._write_lock:
-            if file_id != decode_descriptor(self._current().state.snapshot).file_id:
-                self._pending.discard(file_id, self._remove_file)
+            self._current()
+            self._files.discard(file_id)
 
     def compact(self, first_index: int) -> None:
         with self._write_lock:
@@ -181,47 +173,6 @@ class MemStorage(StableStorage):
             raise StorageError("the storage is not initialized for a node: call `initialize` first")
         return view
 
-    def add_finished_file(self, file_id: str, data: bytes) -> None:
-        """Store the data of a finished snapshot file. Called by its sink, from any thread."""
-        view = self._view
-        latest = SnapshotDescriptor() if view is None else decode_descriptor(view.state.snapshot)
-        if file_id == latest.file_id:
-            if data != self._files[file_id]:
-                raise StorageError(
-                    f"snapshot file {file_id} is the latest one and cannot be overwritten with "
-                    "other data"
-                )
-            return
-
-        def put() -> None:
-            self._files[file_id] = data
-
-        self._pending.add(file_id, len(data), zlib.crc32(data), put)
-
-    def _check_file(self, snapshot: Snapshot) -> None:
-        descriptor = decode_descriptor(snapshot)
-        if not descriptor.file_id:
-            return
-        data = self._files.get(descriptor.file_id)
-        if data is None:
-            raise StorageCorrupted(f"snapshot file {descriptor.file_id} is missing")
-        if (len(data), zlib.crc32(data)) != (descriptor.size_bytes, descriptor.crc32):
-            raise StorageCorrupted(
-                f"snapshot file {descriptor.file_id} has {len(data)} bytes and checksum "
-                f"{zlib.crc32(data):08x} instead of {descriptor.size_bytes} bytes and "
-                f"{descriptor.crc32:08x}"
-            )
-
-    def _set_latest(self, before: Snapshot, after: Snapshot) -> None:
-        """Delete the files that are not needed now that `after` has replaced `before`."""
-        old, new = decode_descriptor(before).file_id, decode_descriptor(after).file_id
-        self._pending.mark_latest(new, self._remove_file)
-        if old != new:
-            self._remove_file(old)
-
-    def _remove_file(self, file_id: str) -> None:
-        self._files.pop(file_id, None)
-
 
 @dataclass(frozen=True, slots=True)
 class _View:
@@ -249,28 +200,60 @@ def _trimmed(entries: list[Entry], first: int, compacted_index: int) -> tuple[li
     return entries[compacted_index + 1 - first :], compacted_index + 1
 
 
-class _MemorySink:
-    """A SnapshotSink that collects the data in memory."""
+class _MemoryDirectory:
+    """A `Directory` whose files are the items of a dictionary."""
 
-    def __init__(self, storage: MemStorage, file_id: str) -> None:
-        self._storage = storage
-        self._file_id = file_id
-        self._data: bytearray | None = bytearray()
+    path = Path("(memory)")
 
-    def write(self, data: bytes, /) -> int:
-        self._unfinished().extend(data)
-        return len(data)
+    def __init__(self, files: dict[str, bytes | bytearray]) -> None:
+        self._files = files
 
-    def finish(self) -> tuple[str, int, int]:
-        data = bytes(self._unfinished())
-        self._storage.add_finished_file(self._file_id, data)
-        self._data = None
-        return self._file_id, len(data), zlib.crc32(data)
+    def make(self) -> None:
+        """Do nothing, because the dictionary exists."""
 
-    def abort(self) -> None:
-        self._data = None
+    def names(self) -> list[str]:
+        return list(self._files)
 
-    def _unfinished(self) -> bytearray:
-        if self._data is None:
-            raise StorageError(f"snapshot file {self._file_id} is already finished or aborted")
-        return self._data
+    def size(self, name: str) -> int:
+        return len(self._data(name))
+
+    def create(self, name: str) -> _NewFile:
+        data = self._files[name] = bytearray()
+        return _NewFile(data)
+
+    def open(self, name: str) -> _OpenFile:
+        return _OpenFile(self._data(name))
+
+    def rename(self, name: str, new_name: str) -> None:
+        # Readers share `bytes`, but each would copy a `bytearray`.
+        self._files[new_name] = bytes(self._files.pop(name))
+
+    def remove(self, name: str) -> None:
+        self._files.pop(name, None)
+
+    def sync(self) -> None:
+        """Do nothing, because there is no disk."""
+
+    def _data(self, name: str) -> bytes | bytearray:
+        if (data := self._files.get(name)) is None:
+            raise FileNotFoundError(errno.ENOENT, "no such file", name)
+        return data
+
+
+@dataclass(frozen=True, slots=True)
+class _NewFile:
+    data: bytearray
+
+    def write(self, data: bytes, /) -> None:
+        self.data.extend(data)
+
+    def sync(self) -> None:
+        """Do nothing, because there is no disk."""
+
+    def close(self) -> None:
+        """Do nothing, because the directory has the data already."""
+
+
+class _OpenFile(io.BytesIO):
+    def readall(self) -> bytes:
+        return self.read()

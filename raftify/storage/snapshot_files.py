@@ -15,7 +15,7 @@ A crash leaves files that the log does not name. The next start deletes them (`o
 directory is a copy. `open` also checks the size of the current file. Its checksum is verified only
 when the file is read. Step 2 may also never come, because the node can reject a received snapshot.
 The node then calls `discard`. A file whose message was lost before the core saw it is deleted after
-more than eight other snapshots (`PendingSnapshots`).
+more than eight other snapshots.
 
 `RestartFiles` has the other files of this directory, which a node leaves for its next start.
 
@@ -35,8 +35,8 @@ import re
 import secrets
 import threading
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, TypeAlias
 
@@ -89,8 +89,17 @@ class SnapshotFiles:
     def __init__(self, directory: Directory, make_id: MakeId = secrets.token_hex) -> None:
         self.directory = directory
         self.make_id = make_id
-        self._pending = PendingSnapshots()
         self._latest = SnapshotDescriptor()
+        #: Protects the following values, and makes the change of a pending file one step with them.
+        self._lock = threading.Lock()
+        #: The number of calls of `set_latest`. It measures the age of a file.
+        self._changes = 0
+        #: The *pending* files, which are finished, but which the log does not name yet. By file id:
+        #: the value of `_changes` when the file was finished, its size in bytes, and its crc32.
+        self._pending: dict[str, tuple[int, int, int]] = {}
+        #: How often each of them was finished and not discarded. A snapshot can arrive twice, and
+        #: the node can reject one of its messages and accept the other.
+        self._arrivals = Counter[str]()
 
     def open(self, latest: SnapshotDescriptor, *, keep_others: bool = False) -> None:
         """Prepare the directory at the start of a node. `latest` is the descriptor in the log.
@@ -122,7 +131,7 @@ class SnapshotFiles:
                 f"invalid snapshot file id {file_id!r}: use ASCII letters and digits"
             )
         name = f"{file_id}.{self.make_id(4)}{UNFINISHED_SUFFIX}"
-        return FileSink(self, file_id, self.directory, name)
+        return FileSink(self, file_id, name)
 
     def add_finished_file(
         self, file_id: str, temporary_name: str, size_bytes: int, crc32: int
@@ -141,12 +150,12 @@ class SnapshotFiles:
                 )
             self.directory.remove(temporary_name)
             return
-
-        def rename() -> None:
+        # Without the lock, `set_latest` could delete this file for an outdated one with its id.
+        with self._lock:
             self.directory.rename(temporary_name, name_of(file_id))
             self.directory.sync()
-
-        self._pending.add(file_id, size_bytes, crc32, rename)
+            self._pending[file_id] = (self._changes, size_bytes, crc32)
+            self._arrivals[file_id] += 1
 
     def check(self, descriptor: SnapshotDescriptor) -> None:
         """Check that the file exists and has the size and checksum in `descriptor`.
@@ -157,11 +166,12 @@ class SnapshotFiles:
         if not descriptor.file_id or descriptor == self._latest:
             return
         self._check_size(descriptor)
-        known = self._pending.size_and_crc32(descriptor.file_id)
+        with self._lock:
+            known = self._pending.get(descriptor.file_id)
         if known is None:
             check_file(self.directory, descriptor)
-        elif known != (descriptor.size_bytes, descriptor.crc32):
-            raise _wrong_contents(self.path_of(descriptor.file_id), descriptor, known)
+        elif known[1:] != (descriptor.size_bytes, descriptor.crc32):
+            raise _wrong_contents(self.path_of(descriptor.file_id), descriptor, known[1:])
 
     def check_latest(self) -> None:
         """Raise StorageCorrupted if the file of the latest snapshot is missing or has a wrong size.
@@ -181,16 +191,30 @@ class SnapshotFiles:
             pass  # the disk has failed, which the next write reports
 
     def set_latest(self, descriptor: SnapshotDescriptor) -> None:
-        """Record the file of the latest snapshot, and delete the file of the previous one."""
+        """Record the latest file, and delete the previous one and the old pending ones."""
         before, self._latest = self._latest, descriptor
-        self._pending.mark_latest(descriptor.file_id, self._remove)
+        with self._lock:
+            self._changes += 1
+            self._forget(descriptor.file_id)
+            for file_id, (changes, _, _) in list(self._pending.items()):
+                if self._changes - changes > _MAX_NEWER_SNAPSHOTS:
+                    self._forget(file_id)
+                    self._remove(file_id)
         if before.file_id and before.file_id != descriptor.file_id:
             self._remove(before.file_id)
 
     def discard(self, file_id: str) -> None:
         """See `StableStorage.discard_snapshot_file`. Call it on the thread of `set_latest`."""
-        if file_id != self._latest.file_id:
-            self._pending.discard(file_id, self._remove)
+        with self._lock:
+            if file_id != self._latest.file_id and file_id in self._pending:
+                self._arrivals[file_id] -= 1
+                if not self._arrivals[file_id]:
+                    self._forget(file_id)
+                    self._remove(file_id)
+
+    def _forget(self, file_id: str) -> None:
+        self._pending.pop(file_id, None)
+        self._arrivals.pop(file_id, None)
 
     def open_for_reading(self, descriptor: SnapshotDescriptor) -> BinaryIO:
         """Open a file; see `StableStorage.open_snapshot`. `CheckedFile` verifies its checksum."""
@@ -226,87 +250,20 @@ class SnapshotFiles:
             self.directory.remove(name_of(file_id))
 
 
-class PendingSnapshots:
-    """The finished snapshot files that the log does not name yet.
-
-    The node discards the file of a snapshot that it rejects. But the message of a snapshot can also
-    be lost, for example if its transfer is cancelled. So this class deletes a file that is still
-    unused after `_MAX_NEWER_SNAPSHOTS` other snapshots. Can be used from any thread.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        #: The number of calls of `mark_latest`. It measures the age of a file.
-        self._changes = 0
-        #: By file id: the value of `_changes` when the file was added, its size in bytes, its
-        #: crc32.
-        self._finished: dict[str, tuple[int, int, int]] = {}
-        #: By file id: the calls of `add` minus those of `discard`. A snapshot can arrive twice, and
-        #: the node can reject one of its messages and accept the other.
-        self._arrivals: dict[str, int] = {}
-
-    def add(self, file_id: str, size_bytes: int, crc32: int, store: Callable[[], None]) -> None:
-        """Call `store` to make a finished file available, and remember the file.
-
-        `mark_latest` waits meanwhile. Otherwise it could delete the new file instead of an outdated
-        one with the same id.
-        """
-        with self._lock:
-            store()
-            self._finished[file_id] = (self._changes, size_bytes, crc32)
-            self._arrivals[file_id] = self._arrivals.get(file_id, 0) + 1
-
-    def discard(self, file_id: str, remove: Callable[[str], None]) -> None:
-        """Undo one `add`. Call `remove` if it was the only one for this pending file."""
-        with self._lock:
-            if file_id in self._finished:
-                self._arrivals[file_id] -= 1
-                if not self._arrivals[file_id]:
-                    self._forget(file_id)
-                    remove(file_id)
-
-    def _forget(self, file_id: str) -> None:
-        self._finished.pop(file_id, None)
-        self._arrivals.pop(file_id, None)
-
-    def size_and_crc32(self, file_id: str) -> tuple[int, int] | None:
-        """Return size in bytes and crc32 of a file, or None if the file is not pending."""
-        with self._lock:
-            known = self._finished.get(file_id)
-        return known[1:] if known is not None else None
-
-    def mark_latest(self, file_id: str, remove: Callable[[str], None]) -> None:
-        """Record that the latest snapshot changed, and call `remove` for files that became too old.
-
-        `file_id` is the file of the new latest snapshot, or empty if it has none.
-        """
-        with self._lock:
-            self._changes += 1
-            self._forget(file_id)
-            outdated = [
-                other
-                for other, (changes, _, _) in self._finished.items()
-                if self._changes - changes > _MAX_NEWER_SNAPSHOTS
-            ]
-            for other in outdated:
-                self._forget(other)
-                remove(other)
-
-
 class FileSink:
     """A SnapshotSink that writes a temporary file, and renames it when it is finished."""
 
-    def __init__(self, files: SnapshotFiles, file_id: str, directory: Directory, name: str) -> None:
+    def __init__(self, files: SnapshotFiles, file_id: str, name: str) -> None:
         self._files = files
         self._file_id = file_id
-        self._directory = directory
+        self._directory = files.directory
         self._name = name
         self._size_bytes = 0
         self._unsynced_bytes = 0
         self._crc32 = 0
         self._open = True
         with self._translate_errors("create"):
-            self._file = directory.create(name)
+            self._file = self._directory.create(name)
 
     def write(self, data: bytes, /) -> int:
         self._check_open()
@@ -560,7 +517,7 @@ class RestartFiles:
             return
         with os_errors(self.path / name, "change"):
             if exists:
-                with closing(self._directory.create(name)) as file:
+                with contextlib.closing(self._directory.create(name)) as file:
                     if text:
                         file.write(text.encode())
             else:

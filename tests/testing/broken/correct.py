@@ -9,8 +9,9 @@ from typing import Self
 from raftify.core.types import Snapshot
 from raftify.settings.peers import Membership
 from raftify.storage import MemStorage, StoreIdentity, WriteBatch
-from raftify.storage.log_state import LogState
-from raftify.storage.memory import _View
+from raftify.storage.log_state import LogState, decode_descriptor
+from raftify.storage.memory import _MemoryDirectory, _View
+from raftify.storage.snapshot_files import SnapshotFiles
 
 
 @dataclass
@@ -46,7 +47,9 @@ class ReopenableStorage(MemStorage):
         """Read the saved data."""
         saved = self.saved
         self._view = _View(saved.view.state, list(saved.view.entries), saved.view.first)
-        self._identity, self._files = saved.identity, saved.files
+        self._identity = saved.identity
+        self._files = SnapshotFiles(_MemoryDirectory(saved.files))
+        self._files.set_latest(decode_descriptor(saved.view.state.snapshot))
         self._store_ids = dict(saved.store_ids)
 
     def save_all(self) -> None:

@@ -87,7 +87,7 @@ class LosesSnapshotFiles(ReopenableStorage):
 
     def load(self) -> None:
         super().load()
-        self._files.clear()
+        self.saved.files.clear()
 
 
 class LosesTheIdentity(ReopenableStorage):
@@ -139,7 +139,6 @@ class FileStorage(ReopenableStorage):
 
     def write_file(self) -> None:
         """Replace the file atomically."""
-        self.saved.files = self._files
         new = self.file.with_suffix(".new")
         new.write_bytes(pickle.dumps(self.saved))
         new.replace(self.file)

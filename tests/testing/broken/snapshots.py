@@ -9,8 +9,8 @@ from typing import BinaryIO
 from raftify.core.types import HardState, Snapshot
 from raftify.errors import Compacted, SnapshotOutOfDate, SnapshotTemporarilyUnavailable
 from raftify.storage import WriteBatch
-from raftify.storage.log_state import decode_descriptor
 from raftify.storage.memory import _View
+from raftify.storage.snapshot_files import name_of
 from raftify.wire.records import SnapshotDescriptor, SnapshotSink
 from tests.testing.broken.correct import ReopenableStorage
 
@@ -122,8 +122,9 @@ class AcceptsCorruptedSnapshotFiles(ReopenableStorage):
 
     caught_by = "test_snapshot_with_a_missing_or_corrupted_file_is_rejected"
 
-    def _check_file(self, snapshot: Snapshot) -> None:
-        """Do nothing."""
+    def load(self) -> None:
+        super().load()
+        self._files.check = lambda _descriptor: None
 
 
 class OverwritesTheLatestSnapshotFile(ReopenableStorage):
@@ -131,8 +132,10 @@ class OverwritesTheLatestSnapshotFile(ReopenableStorage):
 
     caught_by = "test_file_of_the_latest_snapshot_is_not_overwritten"
 
-    def add_finished_file(self, file_id: str, data: bytes) -> None:
-        self._files[file_id] = data
+    def load(self) -> None:
+        super().load()
+        rename = self._files.directory.rename
+        self._files.add_finished_file = lambda file_id, name, *_: rename(name, name_of(file_id))
 
 
 class ExposesUnfinishedFiles(ReopenableStorage):
@@ -142,7 +145,7 @@ class ExposesUnfinishedFiles(ReopenableStorage):
 
     def create_snapshot_sink(self, file_id: str = "") -> SnapshotSink:
         if file_id:
-            self._files[file_id] = b""
+            self.saved.files[name_of(file_id)] = b""
         return super().create_snapshot_sink(file_id)
 
 
@@ -151,10 +154,9 @@ class KeepsRejectedSnapshotFiles(ReopenableStorage):
 
     caught_by = "test_unused_snapshot_files_are_deleted"
 
-    def _set_latest(self, before: Snapshot, after: Snapshot) -> None:
-        old, new = decode_descriptor(before).file_id, decode_descriptor(after).file_id
-        if old != new:
-            self._files.pop(old, None)
+    def save_snapshot(self, snapshot: Snapshot) -> None:
+        self._files._pending.clear()
+        super().save_snapshot(snapshot)
 
 
 class KeepsConflictingEntries(ReopenableStorage):
