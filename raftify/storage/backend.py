@@ -10,8 +10,7 @@ and the functions that all backends need for the real disk. They sync directorie
 space, convert an OSError to a StorageError, and remove the permissions of other users from
 raftify's files (`restrict`). A full disk becomes StorageFull.
 
-`LiveNote` is the shared memory in which a node leaves numbers for its next process. `LogView` is a
-database that `LogReader` has opened.
+`LiveNote` is the shared memory in which a node leaves numbers for its next process.
 
 The interfaces of the database and of the files are internal to `RecordStorage`. The node uses
 `StableStorage` in `interface.py`.
@@ -27,13 +26,11 @@ import re
 import shutil
 import stat
 import sys
-import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, runtime_checkable
 
 from raftify.concurrency.files import (
     limit_advice,
@@ -42,7 +39,7 @@ from raftify.concurrency.files import (
     start_writeback,
     sync_file,
 )
-from raftify.errors import StorageCorrupted, StorageError, StorageFull
+from raftify.errors import StorageError, StorageFull
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
@@ -51,8 +48,6 @@ import mmap
 from collections.abc import MutableSequence
 from hashlib import sha256
 from typing import NamedTuple, cast
-
-T = TypeVar("T")
 
 #: A handle of one database in an environment. Only the environment knows its type.
 Database: TypeAlias = Any
@@ -95,11 +90,6 @@ NOTE_LENGTH: Final = 512
 _FOLDER: Final = Path("/dev/shm")  # noqa: S108 - `open_live_note` checks the owner
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 _NOTE_BYTES: Final = 8 * NOTE_LENGTH
-
-#: How often an operation is tried if the node keeps writing during it.
-_MAX_ATTEMPTS: Final = 100
-#: StorageCorrupted is raised when this number of attempts have found corruption.
-_CORRUPTION_ATTEMPTS: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +165,10 @@ class Environment(Protocol):
     log_db: Database
     meta_db: Database
 
+    @property
+    def space(self) -> Callable[[], StorageSpace] | None:
+        """Measures the space for the quota, on any thread. None if the database cannot."""
+
     def reading(self) -> AbstractContextManager[Transaction]:
         """Begin a read transaction. It sees one committed state. Can be called from any thread."""
         ...
@@ -211,15 +205,6 @@ class Environment(Protocol):
         ...
 
     def close(self) -> None: ...
-
-
-@runtime_checkable
-class MeasuredEnvironment(Protocol):
-    """The optional method of an `Environment`. The storage quota needs it."""
-
-    def space(self) -> StorageSpace:
-        """Measure the space. Can be called from any thread."""
-        ...
 
 
 class Lock(Protocol):
@@ -531,53 +516,3 @@ def _restrict(path: Path) -> Iterator[OSError]:
         pass  # a store can delete files in the background
     except OSError as error:
         yield error
-
-
-class LogView(ABC):
-    """A log that is open for reading. `LmdbView` and `KeyValueView` implement it."""
-
-    #: See `LogReader.is_registered_reader`.
-    is_registered_reader: bool
-    environment: Environment
-
-    @abstractmethod
-    def check_pages(self) -> None:
-        """Check the complete structure of the database file. Raises StorageCorrupted."""
-
-    @abstractmethod
-    def close(self) -> None:
-        """Close all files. Further calls have no effect."""
-
-    def read(self, function: Callable[[Environment, Transaction], T]) -> T:
-        """Call `function` in a new read transaction, and return its result."""
-        with self.environment.reading() as transaction:
-            return function(self.environment, transaction)
-
-
-class ConcurrentWrite(Exception):
-    """The node wrote to the log between two reads that must see the same state."""
-
-
-def retry_on_concurrent_write(function: Callable[[], T]) -> T:
-    """Call `function` until it succeeds, and return its result.
-
-    `LmdbView` does not lock the log directory, so the node in another process can change the files
-    between two reads. `function` then raises `ConcurrentWrite`, and is repeated. After
-    `_MAX_ATTEMPTS`, the error is StorageError. A mix of old and new data can also look like
-    corruption, so StorageCorrupted is raised only after several attempts.
-    """
-    attempt = corruptions = 0
-    while True:
-        attempt += 1
-        try:
-            return function()
-        except ConcurrentWrite as error:
-            if attempt >= _MAX_ATTEMPTS:
-                raise StorageError(
-                    "the log cannot be read because its node writes all the time: try again later"
-                ) from error
-        except StorageCorrupted:
-            corruptions += 1
-            if corruptions >= _CORRUPTION_ATTEMPTS:
-                raise
-        time.sleep(0.001)  # the writer is another process, so there is no event to wait for

@@ -20,7 +20,6 @@ start of the node, and not its first vote.
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import logging
 import shutil
@@ -29,7 +28,14 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -44,7 +50,6 @@ from raftify.storage.backend import (
     FULL_ERRORS,
     MIN_FREE_BYTES,
     RECOVERY_HINT,
-    LogView,
     StorageSpace,
     disk_space,
     os_errors,
@@ -240,7 +245,7 @@ def _try_calls_on_another_thread(store: CheckedStore) -> None:
         ) from error
 
 
-class KeyValueView(LogView):
+class KeyValueView:
     """The log of a stopped node, open for `LogReader`.
 
     It locks the log directory, because a store cannot show one state to a second process.
@@ -251,8 +256,7 @@ class KeyValueView(LogView):
     def __init__(self, backend: Backend, path: Path) -> None:
         """Open the store in the directory `path`. Raises the exceptions of `LogReader.open`."""
         with ExitStack() as opened:
-            lock = DirectoryLock(path.parent / LOCK_FILE)
-            opened.callback(lock.release)
+            opened.enter_context(DirectoryLock(path.parent / LOCK_FILE))
             self.environment = KeyValueEnvironment(backend, path)
             opened.callback(self.environment.close)
             self._opened = opened.pop_all()
@@ -294,7 +298,7 @@ class KeyValueEnvironment:
         self.path = path
         #: The class of the error of a failed commit; None if no commit has failed.
         self._failure: type[StorageError] | None = None
-        with os_errors(path, "open"), contextlib.ExitStack() as opened:
+        with os_errors(path, "open"), ExitStack() as opened:
             self._store = CheckedStore(backend, path)
             opened.callback(self._store.close)
             self._version = self._read_version()
@@ -320,12 +324,12 @@ class KeyValueEnvironment:
             low = successor(key)
         return Version(txn_id, block_count, log_bytes, meta)
 
-    @contextlib.contextmanager
+    @contextmanager
     def reading(self) -> Iterator[KeyValueTransaction]:
         with self._store.read_lock:
             yield KeyValueTransaction(self._store, self._version, self._version.txn_id)
 
-    @contextlib.contextmanager
+    @contextmanager
     def writing(self) -> Iterator[KeyValueTransaction]:
         if self._failure is not None:
             raise self._failure(
@@ -335,7 +339,7 @@ class KeyValueEnvironment:
         txn = KeyValueTransaction(self._store, self._version, self._version.txn_id + 1)
         yield txn
         try:
-            with self._store.read_lock if txn.is_log_dropped else contextlib.nullcontext():
+            with self._store.read_lock if txn.is_log_dropped else nullcontext():
                 self._commit(txn)
         except BaseException as error:
             self._failure = StorageFull if isinstance(error, StorageFull) else StorageError
@@ -374,9 +378,9 @@ class KeyValueEnvironment:
         """Return False, because only the disk limits the size."""
         return False
 
-    def reserved_space(self) -> contextlib.AbstractContextManager[None]:
+    def reserved_space(self) -> AbstractContextManager[None]:
         """Do nothing, because only the disk limits the size."""
-        return contextlib.nullcontext()
+        return nullcontext()
 
     def reader_check(self) -> None:
         """Do nothing, because no other process reads the store."""
@@ -658,7 +662,7 @@ class CheckedStore:
             self._is_closed = True
             self._store.close()
 
-    @contextlib.contextmanager
+    @contextmanager
     def _translate_errors(self, method: str, size_bytes: int = 0) -> Iterator[None]:
         """Convert the exceptions of a call that writes `size_bytes`."""
         try:

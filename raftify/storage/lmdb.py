@@ -21,9 +21,10 @@ import re
 import struct
 import sys
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import BinaryIO, Final, Self
+from typing import BinaryIO, Final, Self, TypeVar
 
 import lmdb
 from lmdb.verify import VerifyError, verify
@@ -47,13 +48,11 @@ from raftify.storage.backend import (
     FULL_ERRORS,
     MIN_FREE_BYTES,
     RECOVERY_HINT,
-    LogView,
     StorageSpace,
     Transaction,
     disk_space,
     from_os_error,
     os_errors,
-    retry_on_concurrent_write,
     sync_directory,
 )
 from raftify.storage.records import metadata as records
@@ -66,6 +65,8 @@ from raftify.storage.records.directory import (
 )
 from raftify.storage.records.format import LOG_DB, META_DB
 from raftify.storage.records.store import RecordStorage
+
+T = TypeVar("T")
 
 #: The free bytes of the map that `reserved_space` provides, also if the map is full.
 _RESERVED_BYTES: Final = 16 << 20
@@ -101,6 +102,11 @@ _IS_SUPPORTED: Final = sys.maxsize > 1 << 32
 _PAGES_OF_RECORD: Final = re.compile(r"mp_pages (\d+) != OVPAGES\(\d+\)=(\d+)")
 _UNUSED_PAGES: Final = re.compile(r"(\d+) page\(s\) are neither reachable nor in the freeDB")
 _STATISTIC: Final = re.compile(r"walked \d+ overflow pages")
+
+#: How often an operation is tried if the node keeps writing during it.
+_MAX_ATTEMPTS: Final = 100
+#: StorageCorrupted is raised when this number of attempts have found corruption.
+_CORRUPTION_ATTEMPTS: Final = 3
 
 
 class LmdbStorage(RecordStorage):
@@ -162,33 +168,30 @@ def _create_database(path: Path, map_size: int) -> None:
     """
     check_empty(path, DATA_FILE)
     temporary = path / (DATA_FILE + NEW_SUFFIX)
-    lock_file = path / (temporary.name + "-lock")
+    lock_file = _reader_table(temporary)
     temporary.unlink(missing_ok=True)
     lock_file.unlink(missing_ok=True)
-    environment = LmdbEnvironment(temporary, map_size=map_size)
-    try:
+    with contextlib.closing(LmdbEnvironment(temporary, map_size=map_size)) as environment:
         environment.open_databases(create=True)
         records.put_format(environment)
-    finally:
-        environment.close()
     temporary.replace(path / DATA_FILE)
     lock_file.unlink(missing_ok=True)
     sync_directory(path)
 
 
-class LmdbView(LogView):
+class LmdbView:
     """An LMDB log that is open for reading. Each transaction sees the latest writes."""
 
     def __init__(self, data_file: Path) -> None:
         """Open `data_file`. Raises the same exceptions as `LogReader.open`."""
         retry_on_concurrent_write(lambda: check_file_ends(data_file))
         can_register = _can_register_reader(data_file)
-        environment = LmdbEnvironment(data_file, readonly=True, lock=can_register)
-        self.environment = environment
+        self.environment = LmdbEnvironment(data_file, readonly=True, lock=can_register)
+        #: See `LogReader.is_registered_reader`.
         self.is_registered_reader = can_register or not _reader_table(data_file).exists()
         try:
             self.check_pages()
-            environment.open_databases(create=False)
+            self.environment.open_databases(create=False)
         except BaseException:
             self.environment.close()
             raise
@@ -203,9 +206,38 @@ class LmdbView(LogView):
         self.environment.close()
 
 
+class ConcurrentWrite(Exception):
+    """The node wrote to the log between two reads that must see the same state."""
+
+
+def retry_on_concurrent_write(function: Callable[[], T]) -> T:
+    """Call `function` until it succeeds, and return its result.
+
+    `LmdbView` does not lock the log directory, so the node in another process can change the files
+    between two reads. `function` then raises `ConcurrentWrite`, and is repeated. After
+    `_MAX_ATTEMPTS`, the error is StorageError. A mix of old and new data can also look like
+    corruption, so StorageCorrupted is raised only after several attempts.
+    """
+    attempt = corruptions = 0
+    while True:
+        attempt += 1
+        try:
+            return function()
+        except ConcurrentWrite as error:
+            if attempt >= _MAX_ATTEMPTS:
+                raise StorageError(
+                    "the log cannot be read because its node writes all the time: try again later"
+                ) from error
+        except StorageCorrupted:
+            corruptions += 1
+            if corruptions >= _CORRUPTION_ATTEMPTS:
+                raise
+        time.sleep(0.001)  # the writer is another process, so there is no event to wait for
+
+
 def _reader_table(data_file: Path) -> Path:
     """Return the path of LMDB's reader table, in which each reading process must be registered."""
-    return data_file.with_name(data_file.name + "-lock")
+    return data_file.with_name(data_file.name + LOCK_SUFFIX)
 
 
 def _can_register_reader(data_file: Path) -> bool:
@@ -273,7 +305,7 @@ class LmdbEnvironment:
         self._absolute_path = _register_open_file(path)
         try:
             if lock and not readonly:
-                _allocate_lock_file(path.with_name(path.name + LOCK_SUFFIX))
+                _allocate_lock_file(_reader_table(path))
             self._env = self._open(readonly=readonly, lock=lock)
         except BaseException:
             _open_files.discard(self._absolute_path)
@@ -342,11 +374,8 @@ class LmdbEnvironment:
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[Transaction]:
-        try:
-            with self._env.begin(write=True) as txn:
-                yield txn
-        except lmdb.Error as error:
-            raise self._translate(error, "write to") from error
+        with self._translate_errors("write to"), self._env.begin(write=True) as txn:
+            yield txn
 
     def last_txn_id(self) -> int:
         return self._env.info()["last_txnid"]
@@ -511,12 +540,11 @@ def check_pages(path: Path) -> None:
         StorageError: the file cannot be read.
     """
     check_file_ends(path)
-    try:
-        problems = verify(str(path), subdir=False) if _IS_SUPPORTED else []  # type: ignore[no-untyped-call]  # lmdb.verify has no types
-    except VerifyError as error:
-        problems = [str(error)]
-    except OSError as error:
-        raise from_os_error(error, path, "read") from error
+    with os_errors(path, "read"):
+        try:
+            problems = verify(str(path), subdir=False) if _IS_SUPPORTED else []  # type: ignore[no-untyped-call]  # lmdb.verify has no types
+        except VerifyError as error:
+            problems = [str(error)]
     if damage := _damage_in(problems):
         raise _corrupted(path, damage[0])
 

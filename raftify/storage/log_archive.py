@@ -188,12 +188,7 @@ class LogArchive:
                 if name.endswith(_UNFINISHED_SUFFIX) and ARCHIVE_NAMES.fullmatch(name):
                     directory.remove(name)
             self._segments = find_segments(directory)
-        if self._segments:
-            self._check_owner(self._segments[-1])
-
-    def _check_owner(self, segment: Segment) -> None:
-        owner = read_owner(segment)
-        if owner != self._identity:
+        if self._segments and (owner := read_owner(self._segments[-1])) != identity:
             raise StorageIdentityMismatch(
                 f"the archive in {self._directory.path} belongs to another store, of node "
                 f"{owner.node_id} in cluster {owner.cluster_id!r}: set compacted_log_dir to a "

@@ -25,10 +25,10 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import BinaryIO, Self
+from typing import BinaryIO, Self, TypeVar
 
 from raftify.concurrency.files import reject_links
 from raftify.core.runs import singles
@@ -40,21 +40,18 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
 )
-from raftify.errors.arguments import user_path
+from raftify.errors.arguments import user_path, whole_number
 from raftify.settings.peers import Membership
 from raftify.storage.backend import (
     LOG_NAMES,
-    ConcurrentWrite,
     Environment,
     LocalDirectory,
-    LogView,
     Transaction,
     os_errors,
-    retry_on_concurrent_write,
 )
 from raftify.storage.interface import StoreIdentity
 from raftify.storage.key_value import Backend, KeyValueView, check_backend
-from raftify.storage.lmdb import LmdbView
+from raftify.storage.lmdb import ConcurrentWrite, LmdbView, retry_on_concurrent_write
 from raftify.storage.log_state import LogState, decode_descriptor
 from raftify.storage.records import entries as entry_blocks
 from raftify.storage.records import metadata as records
@@ -69,6 +66,8 @@ from raftify.storage.records.format import EntryBlock
 from raftify.storage.records.tail import TailContents
 from raftify.storage.snapshot_files import SnapshotFiles, check_file
 
+T = TypeVar("T")
+
 
 class LogReader:
     """Reads a log directory without modifying the log.
@@ -81,6 +80,7 @@ class LogReader:
         """Use `open` instead, which also checks the argument."""
         self._path = path
         self._view = _open_view(path, backend)
+        self._env: Environment = self._view.environment
         try:
             self._contents = self._read_contents()
         except BaseException:
@@ -117,7 +117,7 @@ class LogReader:
             contents = records.read_contents(env, txn)
             return replace(contents, state=self._read_tail(contents).state)
 
-        return retry_on_concurrent_write(lambda: self._view.read(read))
+        return self._in_transaction(read)
 
     def _read_tail(self, contents: records.Contents) -> TailContents:
         try:
@@ -181,16 +181,12 @@ class LogReader:
         if the new log is shorter.
 
         Raises:
-            ConfigError: `low` or `high` is not an index.
+            TypeError: `low` or `high` is not an index.
             Compacted, Unavailable: the log does not contain all of the range.
             StorageCorrupted: an entry is corrupted. The message contains its index.
         """
-        for name, value in (("low", low), ("high", high)):
-            index: object = value
-            if index is not None and (isinstance(index, bool) or not isinstance(index, int)):
-                raise TypeError(f"{name} must be an index, not {index!r:.60}")
-        low = self.first_index if low is None else low
-        high = self.last_index + 1 if high is None else high
+        low = self.first_index if low is None else whole_number("low", low)
+        high = self.last_index + 1 if high is None else whole_number("high", high)
         self._contents.state.check_range(low, high)
         return self._iterate(low, high)
 
@@ -238,9 +234,14 @@ class LogReader:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    @property
-    def _env(self) -> Environment:
-        return self._view.environment
+    def _in_transaction(self, read: Callable[[Environment, Transaction], T]) -> T:
+        """Call `read` in a new transaction, and again if a write of the node has disturbed it."""
+
+        def attempt() -> T:
+            with self._env.reading() as txn:
+                return read(self._env, txn)
+
+        return retry_on_concurrent_write(attempt)
 
     def _iterate(self, low: int, high: int) -> Iterator[Entry]:
         """Yield the entries like `_read`, but continue after the node has replaced entries."""
@@ -284,7 +285,7 @@ class LogReader:
             return blocks, txn.id(), False
 
         while low < high and not is_end:
-            blocks, last_txn_id, is_end = retry_on_concurrent_write(lambda: self._view.read(read))
+            blocks, last_txn_id, is_end = self._in_transaction(read)
             for block in blocks:
                 for entry in singles(block.entries(low, high, self._env.path)):
                     last = entry
@@ -365,7 +366,7 @@ class _EntriesReplaced(Exception):
     """The running node replaced entries that were already read, because they conflicted."""
 
 
-def _open_view(path: Path, backend: Backend | None) -> LogView:
+def _open_view(path: Path, backend: Backend | None) -> LmdbView | KeyValueView:
     if backend is not None:
         check_backend(backend)
     reject_links(path, LOG_NAMES)

@@ -86,9 +86,7 @@ class LogState:
 
     def raft_state(self) -> RaftState:
         """Return the result of `StableStorage.initial_state`."""
-        hard_state = self.hard_state
-        copy = HardState(hard_state.term, hard_state.vote, hard_state.commit)
-        return RaftState(copy, self.membership.conf_state)
+        return RaftState(replace(self.hard_state), self.membership.conf_state)
 
     def check_range(self, low: int, high: int) -> None:
         """Raise Compacted or Unavailable if the log does not contain all of `[low, high)`."""

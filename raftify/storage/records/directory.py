@@ -46,7 +46,6 @@ import shutil
 import struct
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from io import FileIO
 from pathlib import Path
@@ -75,7 +74,6 @@ from raftify.storage.backend import (
     LocalDirectory,
     Lock,
     TailFile,
-    from_os_error,
     make_directories,
     os_errors,
     sync_directory,
@@ -94,7 +92,6 @@ else:
     import fcntl
 
 ORIGIN_FILE: Final = "ORIGIN"
-_NEW_SUFFIX: Final = ".new"
 _NOTE: Final = "raftify uses this file to detect copies of the directory. Do not delete it.\n"
 
 #: Two readings of the same birth time differ by less than this number of nanoseconds.
@@ -264,8 +261,7 @@ def restored_directory(path: Path) -> Iterator[Path]:
         # The first check avoids a lock file in a wrong directory. The second one finds a log that a
         # node has created before the lock was taken.
         _check_has_no_data(path)
-        lock = DirectoryLock(path / LOCK_FILE)
-        try:
+        with DirectoryLock(path / LOCK_FILE):
             _check_has_no_data(path)
             make_directories(temporary)
             # Delete the remains of an interrupted restore. `moving` is deleted last, because it
@@ -287,8 +283,6 @@ def restored_directory(path: Path) -> Iterator[Path]:
             sync_directory(path)
             shutil.rmtree(moving)
             sync_directory(path)
-        finally:
-            lock.release()
 
 
 def _check_has_no_data(path: Path) -> None:
@@ -327,11 +321,10 @@ def set_aside_log(path: Path) -> None:
         StorageLocked: the log is open. Close its storage first.
         StorageError: the files cannot be moved.
     """
-    lock = DirectoryLock(path / LOCK_FILE)
-    try:
+    with DirectoryLock(path / LOCK_FILE), os_errors(path, "move the log in"):
         for name in _DATABASES:
             if (path / name).exists():
-                target = _next_subdirectory(path)
+                target = path / f"{_SET_ASIDE_PREFIX}{max(_subdirectories(path), default=0) + 1}"
                 target.mkdir(DIRECTORY_MODE)
                 # The state first, because a log can restore it. Its index belongs to that log.
                 for file in sorted(path.glob("state.*")):
@@ -340,10 +333,6 @@ def set_aside_log(path: Path) -> None:
                 sync_directory(target)
         _set_aside_snapshots(path)
         sync_directory(path)
-    except OSError as error:
-        raise from_os_error(error, path, "move the log in") from error
-    finally:
-        lock.release()
 
 
 def take_back_log(path: Path, old: Path) -> None:
@@ -357,8 +346,7 @@ def take_back_log(path: Path, old: Path) -> None:
         StorageLocked: the log is open.
         StorageError: the files cannot be moved.
     """
-    lock = DirectoryLock(path / LOCK_FILE)
-    try:
+    with DirectoryLock(path / LOCK_FILE), os_errors(path, "move the log back to"):
         (path / DATA_FILE).unlink(missing_ok=True)
         shutil.rmtree(path / STORE_NAME, ignore_errors=True)
         if (old / SNAPSHOT_DIRECTORY).exists():
@@ -368,10 +356,6 @@ def take_back_log(path: Path, old: Path) -> None:
             if (old / name).exists():
                 (old / name).replace(path / name)
                 sync_directory(path)
-    except OSError as error:
-        raise from_os_error(error, path, "move the log back to") from error
-    finally:
-        lock.release()
 
 
 def has_log_set_aside(path: Path) -> bool:
@@ -386,10 +370,6 @@ def _subdirectories(path: Path) -> dict[int, Path]:
     """Return the subdirectories `old-N` by number."""
     found = [(old, old.name.removeprefix(_SET_ASIDE_PREFIX)) for old in path.glob("old-*")]
     return {int(number): old for old, number in found if number.isdecimal()}
-
-
-def _next_subdirectory(path: Path) -> Path:
-    return path / f"{_SET_ASIDE_PREFIX}{max(_subdirectories(path), default=0) + 1}"
 
 
 def logs_set_aside(path: Path) -> list[Path]:
@@ -502,7 +482,7 @@ class LocalTailFile:
                 file.close()
 
 
-class DirectoryLock:
+class DirectoryLock(contextlib.AbstractContextManager["DirectoryLock"]):
     """An exclusive lock on a file. The operating system releases it when the process ends.
 
     The file is not deleted. Otherwise two processes could lock two different files of this name.
@@ -534,6 +514,9 @@ class DirectoryLock:
         with contextlib.suppress(OSError):
             os.ftruncate(self._descriptor, 0)
             os.write(self._descriptor, str(os.getpid()).encode())
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
 
     def _lock_error(self, path: Path, error: OSError) -> StorageError:
         if error.errno not in _LOCKED_ERRORS:
@@ -695,7 +678,7 @@ class OriginFile:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / ORIGIN_FILE
-        self._next = directory / (ORIGIN_FILE + _NEW_SUFFIX)
+        self._next = directory / (ORIGIN_FILE + NEW_SUFFIX)
 
     def read(self) -> Origins:
         try:
@@ -715,8 +698,8 @@ class OriginFile:
                 # Root can run `raftify-cli recover` in a directory of the node's user. That user
                 # must be able to read the file, so it gets the owner of the lock file.
                 if sys.platform != "win32":
-                    with suppress(OSError):
-                        os.fchown(file.fileno(), self._path.with_name("LOCK").stat().st_uid, -1)
+                    with contextlib.suppress(OSError):
+                        os.fchown(file.fileno(), self._path.with_name(LOCK_FILE).stat().st_uid, -1)
                 sync_file(file.fileno())
         return _origin_of(self._next, token)
 

@@ -322,8 +322,7 @@ def encode_identity(identity: StoreIdentity) -> bytes:
 
 
 def decode_identity(data: bytes) -> StoreIdentity:
-    cluster_id, node_id, store_id = json.loads(data)
-    return StoreIdentity(cluster_id, node_id, store_id)
+    return StoreIdentity(*json.loads(data))
 
 
 def encode_origins(origins: Origins) -> bytes:

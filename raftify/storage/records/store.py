@@ -70,7 +70,6 @@ from raftify.storage.backend import (
     UNLIMITED,
     Environment,
     LiveNote,
-    MeasuredEnvironment,
     StorageSpace,
     open_live_note,
     os_errors,
@@ -103,7 +102,6 @@ from raftify.storage.records.tail import Tail
 from raftify.storage.snapshot_files import (
     FINISHED_SUFFIX,
     RestartFiles,
-    SnapshotFiles,
     check_file,
     name_of,
 )
@@ -305,12 +303,8 @@ class RecordStorage(StableStorage):
         return check
 
     def space_check(self) -> Callable[[], StorageSpace] | None:
-        return (
-            self._with_tail(self._env.space) if isinstance(self._env, MeasuredEnvironment) else None
-        )
-
-    def _with_tail(self, measure: Callable[[], StorageSpace]) -> Callable[[], StorageSpace]:
-        """Return a function like `measure` that also counts the entries in the tail file."""
+        if (measure := self._env.space) is None:
+            return None
 
         def check() -> StorageSpace:
             size_bytes, space = self._tail.size_bytes, measure()
@@ -459,8 +453,39 @@ class RecordStorage(StableStorage):
             self._store_ids = store_ids
 
     def check_recoverable(self) -> None:
-        """Raise StorageError if the data is damaged, so that `recover` would refuse it."""
-        check_recoverable(self, self._files, was_copied=self._was_copied)
+        """Raise if the data is damaged, so that `recover` would refuse it.
+
+        All machines that join the recovered cluster receive the state of this node, and the
+        operator then discards the other directories. So a damaged state must be found while the
+        others exist. This method reads the latest snapshot and the entries after it, and checks the
+        files beside them.
+
+        Raises:
+            StorageCorrupted: the snapshot or an entry is damaged.
+            StorageError: the directory has a snapshot that can be newer than the log. The next
+                start would delete that snapshot.
+        """
+        directory = self._files.directory
+        snapshot = self.latest_snapshot()
+        descriptor = decode_descriptor(snapshot)
+        finished = {name for name in directory.names() if name.endswith(FINISHED_SUFFIX)}
+        has_other = self._was_copied and finished - {name_of(descriptor.file_id)}
+        stop_snapshot = self.restart_files().stop_snapshot()
+        if has_other or (stop_snapshot and stop_snapshot[0] > self.last_index()):
+            raise StorageError(
+                f"{directory.path} has a snapshot that does not belong to the log. If an old log "
+                "was copied over a newer one, it can be the last copy of the newer data, and the "
+                "next start would delete it. Copy the directory to another place, and then add "
+                "--force"
+            )
+        try:
+            if descriptor.file_id:
+                check_file(directory, descriptor)
+            index = snapshot.metadata.index
+            while index < self.last_index():
+                index = self.entries(index + 1, self.last_index() + 1, _BATCH_BYTES)[-1].end - 1
+        except StorageCorrupted as error:
+            raise StorageCorrupted(f"{error}. {_ADVICE}") from error
 
     def recover(self, address: str = "", *, force: bool = False, now: float | None = None) -> None:
         """Continue the cluster with this node as its only member, in one transaction.
@@ -785,37 +810,3 @@ class _View:
 
 class _StaleView(Exception):
     """A write has replaced or compacted the entries to read. The reader must use the new view."""
-
-
-def check_recoverable(storage: StableStorage, files: SnapshotFiles, *, was_copied: bool) -> None:
-    """Read the latest snapshot and the entries after it, and check the files beside them.
-
-    All machines that join the recovered cluster receive the state of this node, and the operator
-    then discards the other directories. So a damaged state must be found while the others exist.
-
-    Raises:
-        StorageCorrupted: the snapshot or an entry is damaged.
-        StorageError: the directory has a snapshot that can be newer than the log. The next start
-            would delete that snapshot.
-    """
-    directory = files.directory
-    restart_files = RestartFiles(directory)
-    snapshot = storage.latest_snapshot()
-    descriptor = decode_descriptor(snapshot)
-    finished = {name for name in directory.names() if name.endswith(FINISHED_SUFFIX)}
-    has_other = was_copied and finished - {name_of(descriptor.file_id)}
-    stop_snapshot = restart_files.stop_snapshot()
-    if has_other or (stop_snapshot and stop_snapshot[0] > storage.last_index()):
-        raise StorageError(
-            f"{directory.path} has a snapshot that does not belong to the log. If an old log was "
-            "copied over a newer one, it can be the last copy of the newer data, and the next "
-            "start would delete it. Copy the directory to another place, and then add --force"
-        )
-    try:
-        if descriptor.file_id:
-            check_file(directory, descriptor)
-        index = snapshot.metadata.index
-        while index < storage.last_index():
-            index = storage.entries(index + 1, storage.last_index() + 1, _BATCH_BYTES)[-1].end - 1
-    except StorageCorrupted as error:
-        raise StorageCorrupted(f"{error}. {_ADVICE}") from error

@@ -154,7 +154,7 @@ class SimulatedDisk:
         storage.archive = SimulatedFolder(self._path / ARCHIVE_DIRECTORY, self._archive, handle)
         storage.live_notes = self._live_notes
         if self.size_bytes < UNLIMITED or config.lmdb_map_size < Config.lmdb_map_size:
-            storage.measure = lambda: self._space(config.lmdb_map_size)
+            environment.space = lambda: self._space(config.lmdb_map_size)
         return storage
 
     def _free_bytes(self) -> int:
@@ -390,10 +390,6 @@ class _Storage(LmdbStorage):
 
     archive: SimulatedFolder
     live_notes: dict[str, list[int]]
-    measure: Callable[[], StorageSpace] | None = None
-
-    def space_check(self) -> Callable[[], StorageSpace] | None:
-        return None if self.measure is None else self._with_tail(self.measure)
 
     def live_note(self, cluster_uid: str) -> LiveNote:
         numbers = self.live_notes.setdefault(cluster_uid, [0] * NOTE_LENGTH)

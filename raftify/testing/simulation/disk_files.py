@@ -30,7 +30,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from raftify.errors import StorageError, StorageFull
-from raftify.storage.backend import FULL_ERRORS, UNLIMITED, os_errors
+from raftify.storage.backend import FULL_ERRORS, UNLIMITED, StorageSpace, os_errors
 from raftify.storage.key_value import SearchingCursor
 from raftify.storage.records.format import LOG_DB, META_DB, pack_key
 from raftify.storage.records.tail import PAGE_BYTES
@@ -439,6 +439,8 @@ class SimulatedEnvironment:
 
     A lock excludes concurrent transactions, so that each one sees a consistent state.
     """
+
+    space: Callable[[], StorageSpace] | None = None
 
     def __init__(
         self,
