@@ -94,11 +94,6 @@ class MachineCalls:
         """The call that holds the lock, or None."""
         return self.current if self.lock.locked() else None
 
-    @property
-    def last_call_name(self) -> str:
-        """The name of the method that was called last, or ""."""
-        return self.current.name
-
     def run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
         """Run a function of the state machine on its thread, as part of the current call."""
         call = partial(self.current.run, function, *args, **kwargs)

@@ -84,8 +84,6 @@ Query = tuple[asyncio.Future[Any], Any]
 #: - An exception of the function fails all queries of the batch that have no result.
 AnswerQueries = Callable[[list[Query]], Awaitable[None]]
 
-_Query = tuple[asyncio.Future[bytes], bytes]
-
 _VIEW_SECONDS: Final = 0.005
 #: A reader counts as slow after these seconds. It is checked again at this interval.
 _SLOW_SECONDS: Final = 0.02
@@ -508,13 +506,13 @@ class _ThreadQueries:
         try:
             await asyncio.shield(running)
         finally:  # the earlier results are also delivered if a slow query exceeds the deadline
-            _deliver(selected, results)
-        queries[:] = [query for query in queries if not query[0].done()]
+            _deliver(zip(selected, results, strict=False))
+        queries[:] = _unanswered(queries)
 
 
-def _deliver(queries: list[Query], results: list[object]) -> None:
-    """Resolve the futures of the first queries with the results that exist so far."""
-    for (future, _), result in zip(queries, results, strict=False):
+def _deliver(answers: Iterable[tuple[Query, object]]) -> None:
+    """Resolve the future of each query with its result or its error."""
+    for (future, _), result in answers:
         if future.done():
             continue
         if isinstance(result, RaftifyError):
@@ -537,11 +535,11 @@ def _deliver_while(
     def on_timer() -> None:
         nonlocal timer
         timer = loop.call_later(_DELIVERY_SECONDS, on_timer)
-        _deliver(queries, results)
+        _deliver(zip(queries, results, strict=False))
 
     def on_end(_: object) -> None:
         timer.cancel()
-        _deliver(queries, results)
+        _deliver(zip(queries, results, strict=False))
         # `on_timer` is in a reference cycle, which must not keep large responses in memory.
         queries.clear()
         results.clear()
@@ -576,10 +574,7 @@ class _CoroutineQueries:
         batch_task = asyncio.current_task()
         assert batch_task is not None
         self._start_task(deque(queries), batch_task)
-        while queries:
-            last, _ = queries[-1]  # it usually ends last, so the others need no callback
-            await asyncio.wait([last], timeout=_CLEANUP_SECONDS)
-            queries[:] = [query for query in queries if not query[0].done()]
+        await _wait_for_answers(queries)
 
     def _start_task(self, remaining: deque[Query], batch_task: asyncio.Task[object]) -> None:
         """Start a task for `remaining`, unless the batch ends. It then fails the futures itself."""
@@ -659,19 +654,16 @@ class ViewQueries:
     def __init__(self, reads: MachineReads, background: BackgroundTasks) -> None:
         self._reads = reads
         self._background = background
-        self._waiting: deque[_Query] = deque()
+        self._waiting: deque[Query] = deque()
         self._idle = list(reversed(reads.readers))
         #: The readers in use that are not slow, and so take the waiting queries soon.
         self._quick = set[SerialExecutor]()
 
-    async def answer(self, queries: list[_Query]) -> None:
+    async def answer(self, queries: list[Query]) -> None:
         """See `AnswerQueries`."""
         self._waiting += queries
         self._start_reader()
-        while queries:
-            last, _ = queries[-1]  # it usually ends last, so the others need no callback
-            await asyncio.wait([last], timeout=_CLEANUP_SECONDS)
-            queries[:] = _unanswered(queries)
+        await _wait_for_answers(queries)
 
     def _start_reader(self) -> None:
         if self._waiting and self._idle and not self._quick:
@@ -737,10 +729,10 @@ class _Work:
     """The queries of one view. Its thread and the event loop share the two queues."""
 
     def __init__(self, reads: MachineReads, clock: Callable[[], float]) -> None:
-        self.queries: deque[_Query] = deque()
+        self.queries: deque[Query] = deque()
         #: The future of the query that the thread is running.
         self.running: asyncio.Future[bytes] | None = None
-        self._results: deque[tuple[asyncio.Future[bytes], bytes | RaftifyError]] = deque()
+        self._results: deque[tuple[Query, bytes | RaftifyError]] = deque()
         self._reads = reads
         self._clock = clock
         self._view: StateView | None = None
@@ -753,7 +745,7 @@ class _Work:
             self.running = future
             result = self._reads.answer(data, view)
             self.running = None
-            self._results.append((future, result))
+            self._results.append(((future, data), result))
             if self._clock() > end:
                 break
 
@@ -762,16 +754,18 @@ class _Work:
             self._view.interrupt()
 
     def deliver(self) -> None:
-        for future, result in _drain(self._results.popleft):
-            if future.done():
-                continue
-            if isinstance(result, bytes):
-                future.set_result(result)
-            else:
-                future.set_exception(result)
+        _deliver(_drain(self._results.popleft))
 
 
-def _unanswered(queries: Iterable[_Query]) -> list[_Query]:
+async def _wait_for_answers(queries: list[Query]) -> None:
+    """Wait until all `queries` are done, and meanwhile remove those that are."""
+    while queries:
+        last, _ = queries[-1]  # it usually ends last, so the others need no callback
+        await asyncio.wait([last], timeout=_CLEANUP_SECONDS)
+        queries[:] = _unanswered(queries)
+
+
+def _unanswered(queries: Iterable[Query]) -> list[Query]:
     return [query for query in queries if not query[0].done()]
 
 

@@ -38,7 +38,7 @@ from raftify.core.raw_node import RawNode, describe_conf_state
 from raftify.core.types import ConfChangeV2, Entry, EntryType
 from raftify.errors import ConfChangeRejected, MalformedMessage, RaftifyError, StorageError
 from raftify.node.apply.entries import state_command
-from raftify.node.loop.waiters import EntryWaiters
+from raftify.node.loop.waiters import EntryWaiters, fail
 from raftify.settings.peers import Membership, Peer
 from raftify.wire.records import (
     BlockMachines,
@@ -89,8 +89,7 @@ class ConfChangeApplier:
         self.waiters.fail_all(make_error)
         waiters, self._awaiting_joint_exit = self._awaiting_joint_exit, []
         for future in waiters:
-            if not future.done():
-                future.set_exception(make_error())
+            fail(future, make_error())
 
     def _apply_entry(self, entry: Entry) -> None:
         waiter = self.waiters.pop(term=entry.term, index=entry.index)

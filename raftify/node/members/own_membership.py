@@ -89,8 +89,9 @@ class OwnMembership:
         if own is None:
             if state.membership.was_removed(state.node_id):
                 self._confirm_removal()
-            return
-        self._check_leader()
+        elif not self._raw.promotable and self._raw.is_leader_silent:
+            # A voter contacts the others by campaigning, but a learner only sends responses.
+            self.contact_members()
 
     def _current(self, own: Peer) -> Peer:
         """Return what the membership should contain about this node."""
@@ -98,15 +99,6 @@ class OwnMembership:
         own = replace(own, address=state.address, name=state.setup.name or own.name)
         store_id = own.store_id or state.identity.store_id
         return replace(own, store_id=store_id, peer_address=state.setup.peer_address)
-
-    def _check_leader(self) -> None:
-        """Contact the members if this learner has heard no leader for an election timeout.
-
-        A voter contacts the others by campaigning. A learner only sends responses. It may have been
-        removed while it was down, or the leader may have its old address.
-        """
-        if not self._raw.promotable and self._raw.is_leader_silent:
-            self.contact_members()
 
     # -- contact messages -------------------------------------------------------------------
 
