@@ -1,4 +1,24 @@
-"""The condition of the state machine: whether it is usable, and how its calls went."""
+"""The condition of the state machine: whether it is usable, and how its calls went.
+
+`StateCondition` knows whether the state can be read, saved and changed:
+
+- During a *pause*, this process cannot apply the next entry, or cannot load the next snapshot. The
+  node stores the log and votes, but gives up a leadership. A restore ends the pause.
+- The node *stops before* an entry for which `apply` has failed, until the log rejects that entry.
+  `Approvals` has these failures.
+- The `Phase` says what the state contains. It is independent of these two, because a node can pause
+  in the middle of an undo.
+
+| Phase | Without a pause | With a pause |
+|---|---|---|
+| INTACT | the usual case | the next entry or snapshot needs other code |
+| CHANGING | `apply`, `migrate` or `restore` runs | a `restore` runs, and ends the pause |
+| DIRTY | the undo restores a snapshot | that restore has failed, or has no usable snapshot |
+| REPLAYING | the undo applies the log again | an entry of the replay needs other code |
+
+Each method of the program runs in a `StateMachineCall`, which reports its duration to
+`CallRecords`.
+"""
 
 from __future__ import annotations
 
@@ -21,27 +41,15 @@ from raftify.errors.tracebacks import place_of
 from raftify.node.shared.approvals import Approvals
 from raftify.state_machine.time_source import CURRENT_SOURCE, NO_SOURCE
 
-# ==================================================================================================
-"""StateCondition: knows whether the state of the state machine can be read, saved and changed.
-
-- During a *pause*, this process cannot apply the next entry, or cannot load the next snapshot. The
-  node stores the log and votes, but gives up a leadership. A restore ends the pause.
-- The node *stops before* an entry for which `apply` has failed, until the log rejects that entry.
-  `Approvals` has these failures.
-- The `Phase` says what the state contains. It is independent of these two, because a node can pause
-  in the middle of an undo.
-
-| Phase | Without a pause | With a pause |
-|---|---|---|
-| INTACT | the usual case | the next entry or snapshot needs other code |
-| CHANGING | `apply`, `migrate` or `restore` runs | a `restore` runs, and ends the pause |
-| DIRTY | the undo restores a snapshot | that restore has failed, or has no usable snapshot |
-| REPLAYING | the undo applies the log again | an entry of the replay needs other code |
-"""
-
+P = ParamSpec("P")
+T = TypeVar("T")
 
 #: Begins the advice of a pause that `StateCopies` may end.
 UNLESS_COPIED: Final = "Unless it copies the state of the leader within a minute"
+#: A call counts as slow after these seconds.
+SLOW_SECONDS: Final = 1.0
+#: The call in which the current code runs.
+CURRENT_CALL: Final[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)
 
 
 class Phase(Enum):
@@ -67,34 +75,6 @@ _TRANSITIONS: Final = {
     # The replay has ended, or a newer snapshot has arrived. An entry fails, or was compacted.
     Phase.REPLAYING: {Phase.INTACT, Phase.DIRTY},
 }
-
-
-@dataclass(frozen=True, slots=True)
-class Pause:
-    """Why a node applies no entries. Its text follows the node's name, and is only for people."""
-
-    #: It begins with a verb.
-    problem: str
-    #: A sentence with the next step.
-    advice: str
-    #: The exception of `decode`. Its text can quote the entry, so only the log shows it.
-    cause: BaseException | None = None
-
-    def __str__(self) -> str:
-        return (
-            f"{self.problem}, and applies no further entry. It still stores the log and votes. "
-            f"{self.advice}"
-        )
-
-
-class RejectedEntry(NamedTuple):
-    """The index of a rejected entry, the index of its `RejectFailed`, and its result."""
-
-    entry_index: int
-    rejection_index: int
-    result: bytes
-    #: The results of the later entries that the same rejection skips, by their index.
-    later: Mapping[int, bytes]
 
 
 class StateCondition:
@@ -230,85 +210,32 @@ class StateCondition:
         self._undo_ended.set()
 
 
-# ==================================================================================================
-"""CallRecords: which methods of the program have failed or were slow, for the log and the status.
+@dataclass(frozen=True, slots=True)
+class Pause:
+    """Why a node applies no entries. Its text follows the node's name, and is only for people."""
 
-A failed `query` reaches only its caller, and a slow `digest` looks like a slow cluster. An operator
-needs the name of the method. So each call reports its duration and its exception to this object,
-and `HealthMonitor` turns the faults into warnings.
+    #: It begins with a verb.
+    problem: str
+    #: A sentence with the next step.
+    advice: str
+    #: The exception of `decode`. Its text can quote the entry, so only the log shows it.
+    cause: BaseException | None = None
 
-Example: `digest` takes 2 s. At its next check, the monitor takes the fault "`digest` has taken
-2.0 s". It logs the text, and `status` shows it until the method has had no fault for a minute.
-
-Invariants:
-
-- Any thread can record. Only the event loop takes the faults.
-- A text has the class and the place of an exception, but not its message. The message can quote the
-  state or a request, and each client can read the status.
-"""
-
-
-#: A call counts as slow after these seconds.
-SLOW_SECONDS: Final = 1.0
+    def __str__(self) -> str:
+        return (
+            f"{self.problem}, and applies no further entry. It still stores the log and votes. "
+            f"{self.advice}"
+        )
 
 
-def raise_if_cancelled(error: BaseException) -> None:
-    """Raise `error` if it is the cancellation of the current task.
+class RejectedEntry(NamedTuple):
+    """The index of a rejected entry, the index of its `RejectFailed`, and its result."""
 
-    Any other CancelledError is a failure of the method: it has awaited a task that was cancelled.
-    """
-    task = asyncio.current_task()
-    if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
-        raise error
-
-
-def refuse_generator(result: object) -> None:
-    """Raise TypeError if a method has returned a generator, because its body has not run."""
-    if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise TypeError("it returned a generator, so its body has not run. Remove its `yield`")
-
-
-class CallRecords:
-    """The durations and the faults of the program's methods, by the name of the method."""
-
-    def __init__(self, clock: Callable[[], float]) -> None:
-        #: Returns the time in seconds, on any thread.
-        self.clock = clock
-        #: The duration of the last call.
-        self.seconds: dict[str, float] = {}
-        self._faults: dict[str, str] = {}
-
-    def record_end(self, name: str, start: float) -> None:
-        """Record that a call has ended. `start` is the value of `clock` at its start."""
-        seconds = self.seconds[name] = self.clock() - start
-        if seconds > SLOW_SECONDS:
-            self.record_fault(name, f"has taken {seconds:.1f} s, and other work has waited for it")
-
-    def record_failure(self, name: str, error: BaseException) -> None:
-        # Each query can fail, and the search for the place takes long.
-        if name not in self._faults:
-            place = place_of(error)
-            self.record_fault(name, f"has raised {type(error).__name__}{place and f' at {place}'}")
-
-    def record_fault(self, name: str, text: str) -> None:
-        """Record a fault. `text` follows the name of the method in a sentence."""
-        self._faults[name] = f"`{name}` of the program {text}"
-
-    def take_faults(self) -> Iterator[tuple[str, str]]:
-        """Remove and yield the name and the text of each fault since the last call."""
-        for name in list(self._faults):
-            yield name, self._faults.pop(name)
-
-
-# ==================================================================================================
-"""StateMachineCall: marks the code that runs in a method of the state machine."""
-
-
-P = ParamSpec("P")
-T = TypeVar("T")
-
-#: The call in which the current code runs.
-CURRENT_CALL: Final[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)
+    entry_index: int
+    rejection_index: int
+    result: bytes
+    #: The results of the later entries that the same rejection skips, by their index.
+    later: Mapping[int, bytes]
 
 
 class StateMachineCall:
@@ -366,3 +293,65 @@ class StateMachineCall:
             frame = sys._current_frames().get(self.thread_id)
             return [each for each, _ in walk_stack(frame)] if frame else []
         return [each for each, _ in walk_coroutine(self.task and self.task.get_coro())][::-1]
+
+
+class CallRecords:
+    """The durations and the faults of the program's methods, by the name of the method.
+
+    A failed `query` reaches only its caller, and a slow `digest` looks like a slow cluster. An
+    operator needs the name of the method. So each call reports its duration and its exception to
+    this object, and `HealthMonitor` turns the faults into warnings.
+
+    Example: `digest` takes 2 s. At its next check, the monitor takes the fault "`digest` has taken
+    2.0 s". It logs the text, and `status` shows it until the method has had no fault for a minute.
+
+    Invariants:
+
+    - Any thread can record. Only the event loop takes the faults.
+    - A text has the class and the place of an exception, but not its message. The message can quote
+      the state or a request, and each client can read the status.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        #: Returns the time in seconds, on any thread.
+        self.clock = clock
+        #: The duration of the last call.
+        self.seconds: dict[str, float] = {}
+        self._faults: dict[str, str] = {}
+
+    def record_end(self, name: str, start: float) -> None:
+        """Record that a call has ended. `start` is the value of `clock` at its start."""
+        seconds = self.seconds[name] = self.clock() - start
+        if seconds > SLOW_SECONDS:
+            self.record_fault(name, f"has taken {seconds:.1f} s, and other work has waited for it")
+
+    def record_failure(self, name: str, error: BaseException) -> None:
+        # Each query can fail, and the search for the place takes long.
+        if name not in self._faults:
+            place = place_of(error)
+            self.record_fault(name, f"has raised {type(error).__name__}{place and f' at {place}'}")
+
+    def record_fault(self, name: str, text: str) -> None:
+        """Record a fault. `text` follows the name of the method in a sentence."""
+        self._faults[name] = f"`{name}` of the program {text}"
+
+    def take_faults(self) -> Iterator[tuple[str, str]]:
+        """Remove and yield the name and the text of each fault since the last call."""
+        for name in list(self._faults):
+            yield name, self._faults.pop(name)
+
+
+def raise_if_cancelled(error: BaseException) -> None:
+    """Raise `error` if it is the cancellation of the current task.
+
+    Any other CancelledError is a failure of the method: it has awaited a task that was cancelled.
+    """
+    task = asyncio.current_task()
+    if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+        raise error
+
+
+def refuse_generator(result: object) -> None:
+    """Raise TypeError if a method has returned a generator, because its body has not run."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("it returned a generator, so its body has not run. Remove its `yield`")

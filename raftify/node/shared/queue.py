@@ -4,7 +4,7 @@ The core (`RawNode`) must not change between the creation of a Ready, its batch 
 processing of that Ready. If each handler called it directly, any `await` could allow such a change
 (hashicorp/raft#695). So other tasks put their work into `ReadyLoopQueue`, and `ReadyLoop` takes it
 in batches. The work is of five types: messages of peers, proposals, function calls, a tick, and the
-report that a Ready is durable.
+report that a Ready is durable. To read the core, any task can use `RawNodeView`.
 
 Messages and durable Readies are processed at once, inside the call that adds them. Other work waits
 for the next iteration of the event loop, so that concurrent callers share a batch.
@@ -301,21 +301,17 @@ class ReadyLoopExecutor:
             self._pending.pop(future, None)
 
 
-# ==================================================================================================
-"""RawNodeView: the members of `RawNode` that any task may use, because they change nothing.
-
-The core must not change between the creation of a Ready and its processing; see `loop_queue.py`.
-So `NodeContext` has only this view, and mypy refuses a call such as `context.raw.campaign()`. The
-parts in `loop/` get the real object. Other parts queue a function, which receives it:
-
-    context.queue.put_call(lambda raw: raw.campaign())
-
-Such a function must not keep its argument, because mypy cannot find a later use in another task.
-"""
-
-
 class RawNodeView(Protocol):
-    """The reading members of `RawNode`, which describes them."""
+    """The members of `RawNode` that any task may use, because they change nothing.
+
+    `NodeContext` has only this view, so mypy refuses a call such as `context.raw.campaign()`. The
+    parts in `node/loop/` get the real object. Other parts queue a function, which receives it:
+
+        context.queue.put_call(lambda raw: raw.campaign())
+
+    Such a function must not keep its argument, because mypy cannot find a later use in another
+    task.
+    """
 
     @property
     def role(self) -> Role: ...

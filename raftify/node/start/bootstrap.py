@@ -26,6 +26,9 @@ write the same log when its vote request arrives. If a does not do this, b does 
 Before each decision, also in case 1, `SplitBrainCheck` looks for a second cluster with the same
 name.
 
+A program can also make these steps itself: `initialize` creates a cluster of given members, and
+`Raft.join_cluster` calls `ask_to_join`.
+
 Invariants:
 
 - A node creates a cluster only if it is in its own list, and if all listed nodes have just
@@ -43,12 +46,14 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from hashlib import sha256
 from typing import Final
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, ConfChangeSingle, ConfChangeType, ConfChangeV2, Snapshot
 from raftify.errors import (
@@ -59,19 +64,21 @@ from raftify.errors import (
     StorageError,
     StoreIdMismatch,
 )
+from raftify.errors.effects import write_in_progress
 from raftify.node.loop.ready_loop import ReadyLoop
 from raftify.node.members.own_membership import OwnMembership
 from raftify.node.shared.context import NodeContext
-from raftify.node.start.discovery import (
-    MAX_LISTEN,
-    ClusterSettings,
-    Discovery,
-    first_membership,
-    store_of,
-    with_ids,
-)
+from raftify.node.shared.state import NodeState
+from raftify.node.start.discovery import MAX_LISTEN, ClusterSettings, Discovery, store_of
 from raftify.node.start.split_brain import SplitBrainCheck
-from raftify.settings.peers import DiscoveryAnswer, InitialRole, Membership, Peer, Peers
+from raftify.settings.peers import (
+    MAX_FEATURE_LEVEL,
+    DiscoveryAnswer,
+    InitialRole,
+    Membership,
+    Peer,
+    Peers,
+)
 from raftify.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.wire.records import SnapshotDescriptor, encode_peers
 from raftify.wire.report import RunningState
@@ -714,16 +721,80 @@ def _without_predecessors(members: Iterable[DiscoveryAnswer]) -> list[DiscoveryA
     return [answer for answer in members if answer.membership.cluster_uid not in old]
 
 
-# ==================================================================================================
-"""The request of a node to join a cluster, for `Raft.open` and for `Raft.join_cluster`.
+# -- the first membership -----------------------------------------------------------------
 
-`ask_to_join` gives the addresses of the members to the transport, so that this node can respond to
-them. It then sends one membership change, and raises its errors. The node must have its id already.
-The leader adds the node as a learner, and promotes it when it has caught up, unless the node has
-`learner=True`. `Raft.join_cluster` waits for the promotion, and `Raft.open` does not wait here.
 
-The caller finds the leader, and repeats the request. The leader's side is in `changes.py`.
-"""
+def first_membership(cluster_id: str, members: Iterable[Peer]) -> Membership:
+    """Return the first membership of a cluster. Its UID is a hash of the arguments.
+
+    The nodes that create a cluster have no leader yet, but must all start with the same log. So
+    each node computes the first membership itself. The UID distinguishes clusters with the same
+    name: two nodes that have found different members get different UIDs, and reject each other's
+    messages.
+
+    Example: the machines "b", "c" and "a" find each other, in any order. `with_ids` gives them the
+    ids 2, 3 and 1 on each node: in the order of the names, with learners last, unless
+    `Config.initial_peers` sets the ids. Then `first_membership` returns the same UID on each. If
+    they lose all disks and start again, the new random ids of their data directories (store ids)
+    lead to another UID.
+
+    The random store ids of `members` make the UID unique, and the hash does not reveal them. With
+    store ids, the UID also depends on the feature level of this release. So nodes whose releases
+    would write different first logs do not create a cluster together.
+
+    `initialize` knows no store ids. Its UID is the same in all releases, so that a program can
+    repeat the call after an upgrade.
+    """
+    peers = {peer.node_id: peer for peer in sorted(members, key=lambda peer: peer.node_id)}
+    is_random = any(peer.store_id for peer in peers.values())
+    fields = [
+        cluster_id,
+        MAX_FEATURE_LEVEL if is_random else None,
+        *(
+            (i, p.address, p.peer_address, p.name, p.store_id, p.initial_role, p.metadata.hex())
+            for i, p in peers.items()
+        ),
+    ]
+    cluster_uid = sha256(json.dumps(fields).encode()).hexdigest()[:32]
+    membership = Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
+    return replace(membership, random_uid=cluster_uid if is_random else "")
+
+
+def with_ids(nodes: Iterable[Peer], initial_peers: Peers | None) -> list[Peer]:
+    """Return the members that the new `nodes` become.
+
+    Without `initial_peers`, the ids are 1, 2 and so on, in the order of the machine names.
+    Learners are last, because the first node creates the cluster.
+    """
+    if initial_peers is None:
+        ordered = sorted(nodes, key=lambda peer: (peer.machine_name, peer.store_id))
+        ordered.sort(key=lambda peer: peer.initial_role is InitialRole.LEARNER)
+        return [replace(peer, node_id=i) for i, peer in enumerate(ordered, start=1)]
+    found = {peer.node_id: peer for peer in nodes}
+    return [
+        replace(p, store_id=found[i].store_id, name=found[i].name or p.name)
+        for i, p in initial_peers.items()
+    ]
+
+
+def check_initial_member(node_id: int, address: str, peers: Peers, name: str) -> None:
+    """Raise ConfigError unless `peers` contains a voter, and this node at its address.
+
+    `name` names the argument in error messages.
+    """
+    if all(p.initial_role is InitialRole.LEARNER for p in peers.values()):
+        raise ConfigError(f"{name} contains only learners: a cluster needs a voter")
+    own = peers.get(node_id)
+    if own is None:
+        raise ConfigError(f"{name} contains {list(peers)}, but not this node, {node_id}")
+    if own.address != address:
+        raise ConfigError(
+            f"the address of this node is {address}, but {name} contains {own.address} for node "
+            f"{node_id}: the other nodes could not connect to it"
+        )
+
+
+# -- calls of the program -----------------------------------------------------------------
 
 
 async def ask_to_join(
@@ -739,6 +810,10 @@ async def ask_to_join(
 
     The leader adds them as learners, and promotes them when they have caught up. A node with
     `learner=True` remains a learner.
+
+    `Raft.open` and `Raft.join_cluster` use this function, and only the latter waits for the
+    promotion. The node must have its id already. The caller finds the leader, and repeats the
+    request after an error. The leader's side is in `node/members/changes.py`.
 
     Args:
         change_config: the method `change_config` of the leader, or of a client that finds it.
@@ -756,3 +831,91 @@ async def ask_to_join(
     # operator may have added the node without it, and the leader may need the node for a quorum.
     if context.state.node_id in membership.conf_state.learners:
         context.state.start.expect_proof()
+
+
+async def initialize(
+    state: NodeState,
+    discovery: Discovery,
+    peers: Peers,
+    bootstrap: Callable[[Snapshot, float], Awaitable[None]],
+    *,
+    timeout: float,
+) -> Membership:
+    """Create a cluster of `peers` from this node, which waits for one. See `NodeApi.initialize`.
+
+    A caller names the members, and one waiting voter starts its log with them. The call uses
+    neither store ids nor the feature level, so equal members lead to an equal UID. The call
+    succeeds without an effect if the node's cluster has this UID, or the same ids and addresses. On
+    a node of any other cluster, it is rejected. The UID cannot be random, because several nodes may
+    call `initialize` at the same time, and others may be down. So the cluster gets its
+    `Membership.random_uid` later, with the first store id that a member adds.
+
+    `bootstrap(snapshot, timeout)` starts this node's log with the snapshot.
+    """
+    deadline = Deadline(timeout)
+    _check_members(state, peers)
+    first = first_membership(state.identity.cluster_id, peers.values())
+
+    def may_continue() -> bool:
+        # A program can make this call at each start. After a lost disk, its members call first.
+        is_running = state.running is RunningState.RUNNING
+        return is_running and (bool(state.cluster_uid) or discovery.has_listened())
+
+    what = "the start of the node with `run`, and the end of its listening for another cluster,"
+    await state.wait_until(may_continue, timeout=timeout, what=what)
+    if not _is_same_cluster(state, peers, first.cluster_uid):
+        if discovery.creation_problem:
+            raise ConfigError(discovery.creation_problem)
+        try:
+            await bootstrap(bootstrap_state(first).snapshot, deadline.remaining())
+        except ConfChangeRejected:
+            # A leader or a concurrent call may have created the same cluster after the check.
+            if not _is_same_cluster(state, peers, first.cluster_uid):
+                raise
+    with write_in_progress():
+        await state.wait_until(
+            lambda: state.membership.is_member(state.node_id) and state.applied >= BOOTSTRAP_INDEX,
+            timeout=deadline.remaining(),
+            what="the write of the first membership",
+        )
+    return state.membership
+
+
+def _check_members(state: NodeState, peers: Peers) -> None:
+    """Raise ConfigError if `peers` cannot form a cluster, or this node is not a voter in it."""
+    if not peers:
+        raise ConfigError("members is empty: a cluster needs a voter")
+    check_initial_member(state.node_id, state.address, peers, "members")
+    if state.node_id not in Membership.of(peers, index=BOOTSTRAP_INDEX).conf_state.voters:
+        raise ConfigError(
+            f"{state.label} is a learner in members, but only a voter can create a cluster: "
+            "call `initialize` on one of the voters"
+        )
+
+
+def _is_same_cluster(state: NodeState, peers: Peers, cluster_uid: str) -> bool:
+    """Return True if this node already belongs to the cluster of `peers`.
+
+    Raises:
+        ConfChangeRejected: this node is a member of another cluster.
+        JoinRejected: this node has requested to join another cluster.
+    """
+    membership = state.membership
+    if state.cluster_uid == cluster_uid:
+        return True
+    if not membership.peers:
+        if state.cluster_uid:
+            raise JoinRejected(
+                f"{state.label} has requested to join another cluster with a ticket, so it "
+                "cannot create one"
+            )
+        return False
+    if {i: p.address for i, p in membership.peers.items()} == {
+        i: p.address for i, p in peers.items()
+    }:
+        return True
+    raise ConfChangeRejected(
+        f"{state.label} is already a member of cluster {sorted(membership.peers)}, and only "
+        "a node without a cluster can be initialized: use change_membership. To let a new node 1 "
+        "wait for `initialize`, start it on an empty directory with `Config(initial_peers={})`"
+    )

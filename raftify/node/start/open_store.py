@@ -18,14 +18,15 @@ identifies this directory to the cluster. It also gets a first log if a node of 
 creates a cluster alone, with or without a snapshot. A node of `Raft.open` gets its first log only
 when it runs.
 
-Smaller functions open the storage of a backend, and derive the `ClusterSettings` for
-`Raft.bootstrap`.
+`restore_backup` fills an empty directory from a backup file. Smaller functions open the storage of
+a backend, and derive the `ClusterSettings` for `Raft.bootstrap`.
 
 Invariants:
 
 - No data is deleted here, and an existing log is never replaced.
 - In a directory with a log that was set aside, `prepare_store` creates a cluster only from a
   snapshot.
+- A snapshot is refused if its directory shows that its node has never used it.
 - A storage is used by one node of this process at a time (`claim_storage`).
 """
 
@@ -61,7 +62,8 @@ from raftify.errors import (
 from raftify.node.apply.approvals import write_note
 from raftify.node.apply.entries import state_command
 from raftify.node.shared.approvals import Report
-from raftify.node.start.discovery import ClusterSettings, check_initial_member, first_membership
+from raftify.node.start.bootstrap import check_initial_member, first_membership
+from raftify.node.start.discovery import ClusterSettings
 from raftify.settings.config import Config, has_default_path, initial_peers_of
 from raftify.settings.peers import Address, Membership, Peer, label_of
 from raftify.storage.backend import os_errors
@@ -94,27 +96,9 @@ from raftify.storage.snapshot_files import (
 from raftify.wire.old_formats import OLDEST_FORMAT, LostSessions
 from raftify.wire.records import RejectFailed, SnapshotDescriptor, session_ids_of
 
+_COPY_BYTES: Final = 1 << 20
 #: The storages that nodes of this process use.
 _claimed: WeakSet[StableStorage] = WeakSet()
-
-
-def claim_storage(storage: StableStorage) -> None:
-    """Reserve `storage` for one node of this process, until `release_storage`.
-
-    Raises:
-        StorageLocked: another node uses it.
-    """
-    if storage in _claimed:
-        raise StorageLocked(
-            "another node in this process uses this storage: give each node its own storage, and "
-            "call `quit` on the first node before you start a second one with the same storage"
-        )
-    _claimed.add(storage)
-
-
-def release_storage(storage: StableStorage) -> None:
-    """Allow other nodes to use `storage`, which the node has closed."""
-    _claimed.discard(storage)
 
 
 def prepare_store(
@@ -289,6 +273,25 @@ def open_data_directory(
     return storage
 
 
+def claim_storage(storage: StableStorage) -> None:
+    """Reserve `storage` for one node of this process, until `release_storage`.
+
+    Raises:
+        StorageLocked: another node uses it.
+    """
+    if storage in _claimed:
+        raise StorageLocked(
+            "another node in this process uses this storage: give each node its own storage, and "
+            "call `quit` on the first node before you start a second one with the same storage"
+        )
+    _claimed.add(storage)
+
+
+def release_storage(storage: StableStorage) -> None:
+    """Allow other nodes to use `storage`, which the node has closed."""
+    _claimed.discard(storage)
+
+
 def _reason_to_set_aside(storage: StableStorage, *, rejoin: bool) -> str:
     """Return why the node cannot continue with its data; empty if it can. Raises NodeRemoved."""
     if storage.was_copied():
@@ -362,36 +365,7 @@ def _initial_membership(
     return first_membership(config.cluster_id, [replace(own, store_id=store_id)])
 
 
-# ==================================================================================================
-"""Creates the log of a new cluster from a backup file (decision "Backups") or from a snapshot file.
-
-The old cluster can have continued after the backup, and some of its members may still run. So the
-result is a *new* cluster, as after `raftify-cli recover`: it has a new UID and a much higher term,
-and this node is its only member. Other machines join it with empty directories.
-
-`restore_backup` fills an empty data directory, without a running node. It writes the snapshot and
-the entries of the backup, which all count as committed. It then calls `recover` of the storage.
-
-Example: a backup ends in term 5, and the old cluster went on to term 8. The term of the restored
-cluster is the time in microseconds, and at least 1,000,000,005. So a number that a program derives
-from the term, such as the fencing token of a lock, does not repeat. A second restore gets a later
-time, also with an older backup. `after_term` protects against a wrong clock.
-
-`restore_snapshot` serves `Config.bootstrap_from_snapshot` at the start of a node, with any storage.
-A snapshot file has only the state. It has neither the UID nor the term of the old cluster, so the
-new cluster does not know its predecessor, and only the time raises its term above 10^9.
-
-Invariants:
-
-- Existing data is never replaced: the directory must be empty, or the storage must have no log.
-- After an error or a crash, no node starts with a part of the data. The call can be repeated.
-- A snapshot is refused if its directory shows that its node has never used it.
-- Each restore gives the membership a new `restore_id`, which shows that the data may have gone back
-  to an earlier state.
-"""
-
-
-_COPY_BYTES: Final = 1 << 20
+# -- a new cluster from old data ----------------------------------------------------------
 
 
 def restore_backup(
@@ -405,6 +379,23 @@ def restore_backup(
     on_progress: Callable[[int, int], object],
 ) -> Membership:
     """Write `file` to an empty directory, and recover it. Return the new membership.
+
+    The old cluster can have continued after the backup, and some of its members may still run. So
+    the result is a *new* cluster, as after `raftify-cli recover`: it has a new UID and a much
+    higher term, and this node is its only member. Other machines join it with empty directories.
+
+    No node runs meanwhile. The function writes the snapshot and the entries of the backup, which
+    all count as committed. It then calls `recover` of the storage.
+
+    Example: a backup ends in term 5, and the old cluster went on to term 8. The term of the
+    restored cluster is the time in microseconds, and at least 1,000,000,005. So a number that a
+    program derives from the term, such as the fencing token of a lock, does not repeat. A second
+    restore gets a later time, also with an older backup. `after_term` protects against a wrong
+    clock.
+
+    The directory must be empty, so no data is replaced. After an error or a crash, no node starts
+    with a part of the data, and the call can be repeated. The membership gets a new `restore_id`,
+    which shows that the data may have gone back to an earlier state.
 
     Args:
         backup: the result of `read_backup` for `file`.
@@ -487,6 +478,10 @@ def restore_snapshot(
     `docs/operations/recovery.md` describes the risks. The rules are those of `recover`, but
     any storage works. The log is written in one transaction, so the call can be repeated after a
     crash. `now` is the Unix time in seconds.
+
+    The result is a new cluster, whose `restore_id` shows that the data may have gone back to an
+    earlier state. A snapshot file has neither the UID nor the term of the old cluster. So the new
+    cluster does not know its predecessor, and only the time raises its term above 10^9.
 
     Only node 1 restores. Otherwise nodes that share their settings would each create a cluster.
     """

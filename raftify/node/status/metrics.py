@@ -1,4 +1,37 @@
-"""The metrics and the health checks of a node. They do not wait for the core."""
+"""The metrics and the health checks of a node. They do not wait for the core.
+
+`MetricsCollector` reads the values of this moment. It keeps no history and exports nothing;
+`monitoring/prometheus.py` is the exporter. `Readiness` answers the health checks.
+
+A load balancer or a rollout asks three questions, and each includes the earlier ones. The result of
+each check is the reason for its failure, or "" if it passes.
+
+- `alive` passes until the node has stopped or failed, also while it starts.
+- `leader` passes if the node runs and has had a Raft message of its leader within two election
+  timeouts. So followers pass, too. The leader itself needs such messages of a quorum.
+- `caught_up` passes if the state is nearly up to date. The node cannot know this alone.
+
+Example: the leader has committed entry 9,000, and node 3 waits for a snapshot, with a log that ends
+at entry 7. Heartbeats limit its commit index to its own log, so node 3 has applied all entries that
+it knows to be committed. It would consider itself up to date.
+
+So from the first `check` or `read` of the running node on, a task obtains the leader's commit index
+(a read index) about once in each election timeout, and waits until the node has applied it. That is
+a *confirmation*. The node has caught up if its last confirmation began at most five election
+timeouts ago, and it is a member that has finished joining. The limit is a time and no number of
+entries, because a follower under load is always some entries behind. If `leader` passes, `check`
+waits up to 0.5 s for a missing confirmation; `read` does not wait.
+
+Invariants:
+
+- `alive` does not depend on other nodes, because a restart of this node cannot restore a majority.
+- A node that replaces an earlier id of its machine has not caught up before the voters have
+  stopped counting that id (`NodeState.has_joined`). So a rollout can then stop the next node.
+- No problem of the state machine fails `caught_up`, because a correction must reach each member.
+- `Readiness` requests no read index before the first `check` or `read`.
+- If the leader refuses the read with Overloaded, the commit index in its report is used, which no
+  quorum has confirmed. Otherwise an overload would make all nodes unready.
+"""
 
 from __future__ import annotations
 
@@ -18,21 +51,23 @@ from raftify.transport.connection.tls import days_left
 from raftify.transport.interface import Health, NodeApi
 from raftify.wire.report import Metrics, PeerMetrics, RunningState
 
-# ==================================================================================================
-"""MetricsCollector: reads the metrics of a node without waiting for the core.
-
-`read` returns a `Metrics` record of this moment: the role, the term, the indexes and the
-membership. It also has the problems that `HealthMonitor` found at its last check. Only a leader
-adds the progress of each peer, and the time since its last contact with a quorum; `Readiness` uses
-that time, too. After the stop, the indexes of the log keep the values of the last `read` before it,
-because the storage is closed. A stopped node reports no problems.
-
-This module keeps no history and exports nothing. `monitoring/prometheus.py` is the exporter.
-"""
+#: Election timeouts without a message after which the leader, or its quorum, counts as lost.
+_MAX_SILENCE: Final = 2
+#: Election timeouts by which the state of a ready node can be out of date.
+_MAX_LAG: Final = 5
+#: Seconds for which a check waits for a confirmation. Kubernetes allows one second by default.
+_PATIENCE: Final = 0.5
 
 
 class MetricsCollector:
-    """Reads the metrics of a node, also after the node has stopped."""
+    """Reads the metrics of a node, also after the node has stopped.
+
+    `read` returns a `Metrics` record of this moment: the role, the term, the indexes and the
+    membership. It also has the problems that `HealthMonitor` found at its last check. Only a leader
+    adds the progress of each peer, and the time since its last contact with a quorum; `Readiness`
+    uses that time, too. After the stop, the indexes of the log keep the values of the last `read`
+    before it, because the storage is closed. A stopped node reports no problems.
+    """
 
     def __init__(self, context: NodeContext, monitor: HealthMonitor) -> None:
         self._monitor = monitor
@@ -114,48 +149,6 @@ class MetricsCollector:
         known = sorted(age for age in ages if age is not None)
         majority = len(ages) // 2 + 1
         return known[majority - 1] if len(known) >= majority else None
-
-
-# ==================================================================================================
-"""Readiness: the results of the health checks of a node.
-
-A load balancer or a rollout asks three questions, and each includes the earlier ones. The result of
-each check is the reason for its failure, or "" if it passes.
-
-- `alive` passes until the node has stopped or failed, also while it starts.
-- `leader` passes if the node runs and has had a Raft message of its leader within two election
-  timeouts. So followers pass, too. The leader itself needs such messages of a quorum.
-- `caught_up` passes if the state is nearly up to date. The node cannot know this alone.
-
-Example: the leader has committed entry 9,000, and node 3 waits for a snapshot, with a log that ends
-at entry 7. Heartbeats limit its commit index to its own log, so node 3 has applied all entries that
-it knows to be committed. It would consider itself up to date.
-
-So from the first `check` or `read` of the running node on, a task obtains the leader's commit index
-(a read index) about once in each election timeout, and waits until the node has applied it. That is
-a *confirmation*. The node has caught up if its last confirmation began at most five election
-timeouts ago, and it is a member that has finished joining. The limit is a time and no number of
-entries, because a follower under load is always some entries behind. If `leader` passes, `check`
-waits up to 0.5 s for a missing confirmation; `read` does not wait.
-
-Invariants:
-
-- `alive` does not depend on other nodes, because a restart of this node cannot restore a majority.
-- A node that replaces an earlier id of its machine has not caught up before the voters have
-  stopped counting that id (`NodeState.has_joined`). So a rollout can then stop the next node.
-- No problem of the state machine fails `caught_up`, because a correction must reach each member.
-- This class requests no read index before the first `check` or `read`.
-- If the leader refuses the read with Overloaded, the commit index in its report is used, which no
-  quorum has confirmed. Otherwise an overload would make all nodes unready.
-"""
-
-
-#: Election timeouts without a message after which the leader, or its quorum, counts as lost.
-_MAX_SILENCE: Final = 2
-#: Election timeouts by which the state of a ready node can be out of date.
-_MAX_LAG: Final = 5
-#: Seconds for which a check waits for a confirmation. Kubernetes allows one second by default.
-_PATIENCE: Final = 0.5
 
 
 class Readiness:

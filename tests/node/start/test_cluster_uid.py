@@ -18,7 +18,7 @@ from raftify.errors import (
     RaftifyError,
     StoreIdMismatch,
 )
-from raftify.node.start.discovery import first_membership
+from raftify.node.start.bootstrap import first_membership
 from raftify.settings.peers import InitialRole, Membership, Peer, Peers
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.transport.handshake import caller_metadata, check_caller, peer_metadata, read_handshake
@@ -202,7 +202,7 @@ def test_only_a_uid_with_store_ids_depends_on_the_release(monkeypatch: pytest.Mo
     """A program can repeat `initialize` after an upgrade."""
     without, with_store = [Peer(1, "a:1")], [Peer(1, "a:1", "store")]
     before = [first_membership("x", peers).cluster_uid for peers in (without, with_store)]
-    monkeypatch.setattr("raftify.node.start.discovery.MAX_FEATURE_LEVEL", 99)
+    monkeypatch.setattr("raftify.node.start.bootstrap.MAX_FEATURE_LEVEL", 99)
     assert first_membership("x", without).cluster_uid == before[0]
     assert first_membership("x", with_store).cluster_uid != before[1]
 
