@@ -87,7 +87,7 @@ class MetricsCollector:
             self._snapshot = self._storage.latest_snapshot().metadata.index
             self._compacted_index = self._storage.first_index() - 1
         is_leader = state.is_leader
-        now = state.loop.time() if state.loop is not None else 0.0
+        now = state.now()
         problems = () if state.has_ended() else self._monitor.problems.items()
         return Metrics(
             node_id=state.node_id,
