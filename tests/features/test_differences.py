@@ -161,8 +161,8 @@ async def test_undos_replays_and_an_added_field_cause_no_alarm(cluster: Cluster)
         start_with(node, NextStore)
         await node.raft.ready()
     await asyncio.sleep(2)
-    nodes = [inside(node) for node in cluster.running()]
-    found = [(each.state.difference, each.part(DigestCheck).own_difference) for each in nodes]
+    checks = [inside(node).part(DigestCheck) for node in cluster.running()]
+    found = [(each.difference, each.own_difference) for each in checks]
     assert found == [(None, None)] * 3
 
 
@@ -185,7 +185,7 @@ async def test_a_member_that_cannot_read_a_sample_is_not_judged(cluster: Cluster
     await leader.raft.propose(Put(0, 1))
     await asyncio.sleep(2)
     assert await node.raft.read(lambda store: store.values[0]) == 1
-    assert inside(node).state.difference is None
+    assert inside(node).part(DigestCheck).difference is None
 
 
 @simulated(1, machine=Excessive, state_check_interval=0.5)

@@ -8,6 +8,7 @@ import pytest
 
 from raftify import OutcomeUnknown
 from raftify.concurrency.threads import Executors
+from raftify.features.digests import DigestCheck
 from raftify.features.state_copies import StateCopies
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.state_machine.entries import entry_decoder
@@ -81,7 +82,7 @@ async def test_a_paused_member_whose_digest_differs_keeps_its_state(site: Site) 
     assert await site.restart(node)
     inside(node).part(StateMachineRunner)._decode = entry_decoder(Book2)
     node.machine.add_row("ghost", 100)
-    await site.cluster.until(lambda: inside(node).state.difference is not None)
+    await site.cluster.until(lambda: inside(node).part(DigestCheck).difference is not None)
     assert await site.write(Book)
     await asyncio.sleep(CHECK_INTERVAL)
     assert inside(node).pause

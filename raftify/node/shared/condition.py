@@ -99,8 +99,8 @@ class StateCondition:
         #: The committed rejections by the index of their entry, in the order of the log.
         self.rejected: dict[int, RejectedEntry] = {}
 
-        #: From `DigestCheck`: an undo has given another digest. The latest snapshot and the log
-        #: must stay, then.
+        #: The state may lack data that the latest snapshot and the log still have, so it must not
+        #: be saved. `DigestCheck` sets it if an undo has given another digest.
         self.has_lost_data = False
 
         self._undo_ended = asyncio.Event()
