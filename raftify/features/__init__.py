@@ -17,5 +17,6 @@ The files, in the order of reading:
     quota.py                keeps the entries of clients from filling the storage
     probes.py               measures this node and its links
     automatic_transfer.py   moves the leadership away from a slow or unwanted leader
+    split_brain.py          finds a second cluster with the same name
     lost_leader.py          starts an early election if the machine of the leader is gone
 """

@@ -5,5 +5,4 @@ The files, in the order of reading:
     open_store.py    checks or initializes the storage, before the node runs
     discovery.py     asks other nodes which cluster they belong to
     bootstrap.py     decides with their answers: resume, join, create a cluster, or wait
-    split_brain.py   finds a second cluster with the same name
 """

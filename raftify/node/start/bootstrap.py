@@ -65,12 +65,12 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.errors.effects import write_in_progress
+from raftify.node.feature import Rivals
 from raftify.node.loop.ready_loop import ReadyLoop
 from raftify.node.members.own_membership import OwnMembership
 from raftify.node.shared.context import NodeContext
 from raftify.node.shared.state import NodeState
 from raftify.node.start.discovery import MAX_LISTEN, ClusterSettings, Discovery, store_of
-from raftify.node.start.split_brain import SplitBrainCheck
 from raftify.settings.peers import (
     MAX_FEATURE_LEVEL,
     DiscoveryAnswer,
@@ -116,7 +116,7 @@ class ClusterBootstrap:
         ready_loop: ReadyLoop,
         own_membership: OwnMembership,
         discovery: Discovery,
-        split_brain: SplitBrainCheck,
+        rivals: Rivals,
         on_failed: Callable[[RaftifyError], None],
     ) -> None:
         self._context = context
@@ -130,7 +130,7 @@ class ClusterBootstrap:
         self._timeout = config.conf_change_request_timeout
         self._election_timeout = config.election_timeout
         self.discovery = discovery
-        self._split_brain = split_brain
+        self._rivals = rivals
         #: The program has set the id of this node, or gets it from `Raft.request_id`.
         self._has_fixed_id = settings.initial_peers is not None or not settings.addresses
         #: The term at a restart, until the node has had a leader or has campaigned early. A
@@ -193,7 +193,7 @@ class ClusterBootstrap:
         if state.running is not RunningState.RUNNING or is_busy:
             return
         answers = self.discovery.answers()
-        self._split_brain.check(answers)
+        self._rivals.check(answers)
         if self.discovery.has_leader():
             self._restart_term = None
             self._wait_for("")
@@ -551,7 +551,7 @@ class ClusterBootstrap:
             p.address for p in voters if p.node_id not in present and p.address not in answers
         ]
         needed = len(voters) // 2 + 1
-        if self._split_brain.has_rival():
+        if self._rivals.has_rival():
             self._wait_for(
                 "an operator: it does not lead because of another cluster with the same name. Stop "
                 "the nodes of the wrong cluster, and run `raftify-cli set-aside DATA_DIR` there",

@@ -189,9 +189,8 @@ class Discovery:
         #: The configured addresses. DNS names are replaced by their addresses if `initial_size` is
         #: set.
         self.addresses: tuple[str, ...] = settings.addresses
-        #: The UIDs of the predecessors that were found with a leader, and still answer.
-        #: `SplitBrainCheck` sets them.
-        self.working_predecessors: set[str] = set()
+        #: This cluster yields to a predecessor that still works. `SplitBrainCheck` sets it.
+        self.is_yielding = False
 
     def on_first_state(self, problem: str) -> None:
         """Record why the state machine's state may begin no cluster, or ""."""
@@ -225,7 +224,7 @@ class Discovery:
             leader_id=state.leader_id if self.has_leader() else INVALID_ID,
             leader_address=state.leader_address,
             membership=membership,
-            is_yielding=self.is_unused() or bool(self.working_predecessors),
+            is_yielding=self.is_unused() or self.is_yielding,
         )
 
     def has_this_machine(self, answer: DiscoveryAnswer) -> bool:

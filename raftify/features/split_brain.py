@@ -43,19 +43,17 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftify.errors import PeerRejected, RaftifyError, StorageError, StoreIdMismatch
+from raftify.node.feature import Feature
 from raftify.node.loop.ready_loop import ReadyLoop
 from raftify.node.shared.context import NodeContext
 from raftify.node.start.discovery import ClusterSettings, Discovery, store_of
 from raftify.settings.peers import DiscoveryAnswer
 from raftify.storage.log_state import BOOTSTRAP_INDEX
 
-#: The value of `NodeState.rival_uid` while the only voter of a cluster listens for calls after its
-#: start. Like the UID of a rival, it keeps the node from campaigning.
-_UNKNOWN: Final = "unknown"
 #: Seconds after its last contact with a leader in which a node does not stop for a successor. An
 #: election must not end a working cluster.
 _ELECTION_SECONDS: Final = 10.0
@@ -64,8 +62,8 @@ _ELECTION_SECONDS: Final = 10.0
 _YIELD_SECONDS: Final = 20.0
 
 
-class SplitBrainCheck:
-    """Sets `NodeState.rival_uid`.
+class SplitBrainCheck(Feature):
+    """Sets `NodeState.must_not_lead`. `ClusterBootstrap` calls it before each decision.
 
     It calls `on_failed(error)` if `raftify-cli recover` has replaced this node's cluster, or if
     this node has just created a cluster beside its real one.
@@ -80,7 +78,7 @@ class SplitBrainCheck:
         on_failed: Callable[[RaftifyError], None],
     ) -> None:
         self._context = context
-        self._state = state = context.state
+        self._state = context.state
         self._logger = context.logger
         self._settings = settings
         self._discovery = discovery
@@ -95,21 +93,26 @@ class SplitBrainCheck:
         #: By address: the time since which a successor with several voters has a leader, and does
         #: not yield.
         self._unyielding_since: dict[str, float] = {}
-        if state.is_only_voter:
-            state.rival_uid = _UNKNOWN
+        #: The UIDs of the predecessors that were found with a leader, and still answer. An election
+        #: does not change them.
+        self._working_predecessors: set[str] = set()
+        #: The UID of the rival, or "".
+        self._rival = ""
+        # The only voter of a cluster first listens for the calls of a rival.
+        self._state.must_not_lead = self._state.is_only_voter
 
     def has_rival(self) -> bool:
         """Return True if this node has found a cluster that stops it from leading."""
-        return self._state.rival_uid not in ("", _UNKNOWN)
+        return bool(self._rival)
 
     def check(self, answers: Mapping[str, DiscoveryAnswer]) -> None:
-        """Update `NodeState.rival_uid` from `answers`, and step down if there is a rival."""
+        """Look for a rival in `answers`, and step down if there is one."""
         state, own_uid = self._state, self._state.cluster_uid
         if self._discovery.has_leader():
             self._works_until = asyncio.get_running_loop().time() + _ELECTION_SECONDS
         self._update_unyielding(answers)
         has_others = any(a.membership.cluster_uid not in ("", own_uid) for a in answers.values())
-        has_work = has_others or state.rival_uid or self._reported_clusters
+        has_work = has_others or state.must_not_lead or self._reported_clusters
         if not has_work or not state.membership.member_ids():
             return
         self._check_successor(answers, own_uid)
@@ -133,24 +136,29 @@ class SplitBrainCheck:
             is_inactive = self._context.activity.is_inactive
             supporters = sum(not is_inactive(node_id) for node_id in state.membership.peers)
         credible = sorted(claiming & self._credible_clusters(answers))
-        working = self._update_working_predecessors(answers, credible)
+        working = self._working_predecessors
+        # The answer of a follower is sufficient. Its leader can stop before this node has asked it.
+        working.update(a.membership.cluster_uid for a in answers.values() if a.leader_id)
+        working.intersection_update(credible, predecessors)
+        self._discovery.is_yielding = bool(working)
         rivals = (uid for uid in credible if uid in working or len(nodes[uid]) >= supporters)
         rival = next(rivals, "")
         reported, self._reported_clusters = self._reported_clusters, claiming - {rival}
         for uid in sorted(self._reported_clusters - reported):
             self._report(uid, answers, is_rival=False)
-        if not rival and state.rival_uid == _UNKNOWN:
+        if state.must_not_lead and not (rival or self._rival):  # the only voter still listens
             if self._discovery.has_listened():
-                state.rival_uid = ""
+                state.must_not_lead = False
                 self._ready_loop.campaign_when_idle()
             return
-        if rival and rival != state.rival_uid:
+        if rival and rival != self._rival:
             self._on_rival(rival, answers)
-        elif state.rival_uid and not rival:
-            if state.is_only_voter and state.rival_uid not in predecessors:
+        elif self._rival and not rival:
+            if state.is_only_voter and self._rival not in predecessors:
                 return  # The other cluster is only down, and its clients may come back.
-            self._logger.info("cluster %s does not answer: leading is allowed", state.rival_uid)
-        state.rival_uid = rival
+            self._logger.info("cluster %s does not answer: leading is allowed", self._rival)
+        self._rival = rival
+        state.must_not_lead = bool(rival)
         if rival and state.is_leader:
             self._context.queue.put_call(lambda raw: raw.step_down())
 
@@ -165,16 +173,6 @@ class SplitBrainCheck:
             and answer.leader_id
             and not answer.is_yielding
         }
-
-    def _update_working_predecessors(
-        self, answers: Mapping[str, DiscoveryAnswer], credible: Sequence[str]
-    ) -> set[str]:
-        """Update and return `Discovery.working_predecessors`. An election does not change them."""
-        working = self._discovery.working_predecessors
-        # The answer of a follower is sufficient. Its leader can stop before this node has asked it.
-        working.update(a.membership.cluster_uid for a in answers.values() if a.leader_id)
-        working.intersection_update(credible, self._state.membership.predecessor_uids)
-        return working
 
     def _on_rival(self, uid: str, answers: Mapping[str, DiscoveryAnswer]) -> None:
         """Report a new rival. Stop if this node has no data that an operator could need."""
