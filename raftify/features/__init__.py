@@ -15,7 +15,7 @@ The files, in the order of reading:
     stop_snapshot.py        saves the state at a clean stop
     backups.py              sends a backup
     quota.py                keeps the entries of clients from filling the storage
-    probes.py               measures this node and its links
+    probes.py               measures the members and their links, and finds the slow ones
     automatic_transfer.py   moves the leadership away from a slow or unwanted leader
     split_brain.py          finds a second cluster with the same name
     lost_leader.py          starts an early election if the machine of the leader is gone

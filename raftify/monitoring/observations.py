@@ -341,7 +341,7 @@ class LinkState:
     3 to 2.
 
     A link that works, but is slow or loses messages, is found by the members themselves
-    (`node/shared/degradation.py`). `degradation` has their `Problem`.
+    (`features/probes.py`). `degradation` has their `Problem`.
     """
 
     #: For how long no probes have arrived in at least one direction; 0 if the link is not cut.

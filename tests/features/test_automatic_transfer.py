@@ -26,9 +26,8 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.features.automatic_transfer import AutomaticTransfer
-from raftify.features.probes import HealthProbes
+from raftify.features.probes import ClusterHealth, HealthProbes
 from raftify.node.loop.ready_loop import Leadership
-from raftify.node.shared.degradation import ClusterHealth
 from raftify.settings.config import Config
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.support.inspection import inside

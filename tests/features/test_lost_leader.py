@@ -15,7 +15,7 @@ from raftify import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
 from raftify.errors import PeerUnreachable
 from raftify.features.lost_leader import LostLeaderCheck
-from raftify.node.shared.degradation import ClusterHealth
+from raftify.features.probes import ClusterHealth
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode, simulate
 from raftify.testing.simulation.network import Host
 from raftify.testing.simulation.transport import SimulatedTransport

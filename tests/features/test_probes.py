@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from raftify.errors import MalformedMessage, RaftifyError
-from raftify.node.shared.degradation import ClusterHealth
+from raftify.features.probes import ClusterHealth
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from raftify.wire.framing import Probe, decode_probe, encode_probe
 from raftify.wire.report import LinkHealth, MemberHealth

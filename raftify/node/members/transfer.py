@@ -53,6 +53,7 @@ from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, Role
 from raftify.errors import ConfChangeRejected, NotLeader, OutcomeUnknown, RaftifyError
 from raftify.errors.effects import write_in_progress
+from raftify.node.feature import Measurements
 from raftify.node.shared.context import NodeContext
 from raftify.settings.peers import label_of
 from raftify.wire.report import MemberHealth
@@ -70,7 +71,7 @@ _NO_PROBE: Final = MemberHealth()
 class LeaderTransfer:
     """Transfers leadership to a given voter or to the best one, and waits for it."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, health: Measurements) -> None:
         config = self._config = context.config
         self._state = context.state
         self._raw = context.raw
@@ -79,7 +80,7 @@ class LeaderTransfer:
         self._min_interval = config.conf_change_request_timeout
         #: The time of the event loop before which `transfer_unless_recent` does nothing.
         self._no_transfer_before = 0.0
-        self._health = context.health
+        self._health = health
         self._failure_memory = _FAILURE_MEMORY * config.election_timeout
         #: By voter: until when it is not ready, because a transfer to it has failed.
         self._not_ready_until: dict[int, float] = {}

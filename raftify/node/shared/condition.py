@@ -48,6 +48,8 @@ T = TypeVar("T")
 UNLESS_COPIED: Final = "Unless it copies the state of the leader within a minute"
 #: A call counts as slow after these seconds.
 SLOW_SECONDS: Final = 1.0
+#: Seconds after which a call of the state machine is stuck, whatever the other members do.
+STUCK_SECONDS: Final = 10.0
 #: The call in which the current code runs.
 CURRENT_CALL: Final[ContextVar[StateMachineCall | None]] = ContextVar("call", default=None)
 

@@ -11,9 +11,9 @@ import pytest
 
 from raftify.core.types import ConfState
 from raftify.errors import ConfChangeRejected
+from raftify.features.probes import ClusterHealth
 from raftify.node.members.transfer import LeaderTransfer
 from raftify.node.shared.context import NodeContext
-from raftify.node.shared.degradation import ClusterHealth
 from raftify.settings.config import Config
 from raftify.settings.peers import Membership
 from raftify.wire.records import Release
@@ -64,11 +64,10 @@ def make_transfer(
         state=state,
         raw=raw,
         activity=activity,
-        health=health,
         config=CONFIG,
         loop_executor=executor,
     )
-    transfer = LeaderTransfer(cast("NodeContext", context))
+    transfer = LeaderTransfer(cast("NodeContext", context), health)
     for _ in range(CONFIG.raft_config.election_tick):
         transfer.on_tick()
     return transfer

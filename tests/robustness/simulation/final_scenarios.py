@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 
 from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, StorageError
-from raftify.node.shared.degradation import ClusterHealth
+from raftify.features.probes import ClusterHealth
 from raftify.node.start.open_store import prepare_store
 from raftify.settings.peers import Address
 from raftify.testing import CheckFailed
