@@ -13,7 +13,7 @@ The files, in the order of reading:
     state_copies.py         replaces the state of a follower by that of the leader
     snapshot_turns.py       lets the members take long snapshots one after another
     stop_snapshot.py        saves the state at a clean stop
-    backups.py              sends a backup
+    backups.py              sends and restores a backup
     quota.py                keeps the entries of clients from filling the storage
     probes.py               measures the members and their links, and finds the slow ones
     automatic_transfer.py   moves the leadership away from a slow or unwanted leader

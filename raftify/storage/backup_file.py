@@ -20,7 +20,7 @@ SHA-256. It passes the data to its callbacks on the way, so the data is verified
 returns. `find_header` and `find_complete_header` are fast, and check no checksum.
 
 This module encodes the header and the frames, but writes no file. `features/backups.py`
-produces a backup, and `node/start/open_store.py` restores one.
+produces and restores a backup.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ identifies this directory to the cluster. It also gets a first log if a node of 
 creates a cluster alone, with or without a snapshot. A node of `Raft.open` gets its first log only
 when it runs.
 
-`restore_backup` fills an empty directory from a backup file. Smaller functions open the storage of
-a backend, and derive the `ClusterSettings` for `Raft.bootstrap`.
+Smaller functions open the storage of a backend, and derive the `ClusterSettings` for
+`Raft.bootstrap`.
 
 Invariants:
 
@@ -36,21 +36,12 @@ import logging
 import time
 import uuid
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
-from uuid import uuid4
 from weakref import WeakSet
 
-from raftify.core.types import (
-    INVALID_ID,
-    INVALID_INDEX,
-    Entry,
-    HardState,
-    Snapshot,
-    SnapshotMetadata,
-)
+from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState, Snapshot
 from raftify.errors import (
     ConfigError,
     NodeRemoved,
@@ -59,15 +50,10 @@ from raftify.errors import (
     StorageIdentityMismatch,
     StorageLocked,
 )
-from raftify.node.apply.approvals import write_note
-from raftify.node.apply.entries import state_command
-from raftify.node.shared.approvals import Report
 from raftify.node.start.bootstrap import check_initial_member, first_membership
 from raftify.node.start.discovery import ClusterSettings
 from raftify.settings.config import Config, has_default_path, initial_peers_of
 from raftify.settings.peers import Address, Membership, Peer, label_of
-from raftify.storage.backend import os_errors
-from raftify.storage.backup_file import VerifiedBackup, open_snapshot_in, read_backup
 from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
 from raftify.storage.key_value import Backend, KeyValueStorage
 from raftify.storage.lmdb import LmdbStorage
@@ -75,16 +61,11 @@ from raftify.storage.log_archive import open_archive
 from raftify.storage.log_reader import LogReader
 from raftify.storage.log_state import (
     BOOTSTRAP_TERM,
-    MAX_RECOVERED_TERM,
     bootstrap_state,
     decode_descriptor,
     plan_recovery,
 )
-from raftify.storage.records.directory import (
-    SNAPSHOT_DIRECTORY,
-    has_log_set_aside,
-    restored_directory,
-)
+from raftify.storage.records.directory import SNAPSHOT_DIRECTORY, has_log_set_aside
 from raftify.storage.records.store import RecordStorage
 from raftify.storage.snapshot_files import (
     FINISHED_SUFFIX,
@@ -93,8 +74,7 @@ from raftify.storage.snapshot_files import (
     checksum_in_name,
     name_of,
 )
-from raftify.wire.old_formats import OLDEST_FORMAT, LostSessions
-from raftify.wire.records import RejectFailed, SnapshotDescriptor, session_ids_of
+from raftify.wire.records import SnapshotDescriptor
 
 _COPY_BYTES: Final = 1 << 20
 #: The storages that nodes of this process use.
@@ -365,104 +345,7 @@ def _initial_membership(
     return first_membership(config.cluster_id, [replace(own, store_id=store_id)])
 
 
-# -- a new cluster from old data ----------------------------------------------------------
-
-
-def restore_backup(
-    file: Path,
-    backup: VerifiedBackup,
-    data_dir: Path,
-    address: Address,
-    *,
-    open_storage: Callable[[Path], RecordStorage],
-    after_term: int,
-    on_progress: Callable[[int, int], object],
-) -> Membership:
-    """Write `file` to an empty directory, and recover it. Return the new membership.
-
-    The old cluster can have continued after the backup, and some of its members may still run. So
-    the result is a *new* cluster, as after `raftify-cli recover`: it has a new UID and a much
-    higher term, and this node is its only member. Other machines join it with empty directories.
-
-    No node runs meanwhile. The function writes the snapshot and the entries of the backup, which
-    all count as committed. It then calls `recover` of the storage.
-
-    Example: a backup ends in term 5, and the old cluster went on to term 8. The term of the
-    restored cluster is the time in microseconds, and at least 1,000,000,005. So a number that a
-    program derives from the term, such as the fencing token of a lock, does not repeat. A second
-    restore gets a later time, also with an older backup. `after_term` protects against a wrong
-    clock.
-
-    The directory must be empty, so no data is replaced. After an error or a crash, no node starts
-    with a part of the data, and the call can be repeated. The membership gets a new `restore_id`,
-    which shows that the data may have gone back to an earlier state.
-
-    Args:
-        backup: the result of `read_backup` for `file`.
-        after_term: the highest known term of the clusters since the backup, or 0. The new terms and
-            fencing tokens exceed those of these clusters, also if a clock is or was wrong.
-
-    Raises:
-        ConfigError: the directory is not empty, or an argument is invalid.
-        StorageError: the file cannot be read, or the directory cannot be written.
-    """
-    header = backup.header
-    if after_term > MAX_RECOVERED_TERM:
-        raise ConfigError(f"only an attack leads to a term above {MAX_RECOVERED_TERM}: omit it")
-    term = max(header.term, after_term)
-    old = header.snapshot.membership
-    own = next((p for p in old.peers.values() if p.address == address), Peer(old.max_id + 1, ""))
-    # The name stays empty, and the node adds its own when it starts. The name can come from a
-    # certificate, and the node may have another certificate than the old member.
-    old = replace(old, peers={own.node_id: replace(own, name="")}, restore_id=uuid4().hex)
-    metadata = SnapshotMetadata(old.conf_state, header.snapshot_index, header.snapshot_term)
-    sessions = _lost_sessions(file, backup)
-    unapproved_terms = set[int]()
-    with restored_directory(data_dir) as path, closing(open_storage(path)) as storage:
-        storage.initialize(StoreIdentity(header.cluster_id, own.node_id, uuid4().hex), Membership())
-        start = Snapshot(SnapshotDescriptor(membership=old).encode(), metadata)
-        hard_state = HardState(term, INVALID_ID, metadata.index)
-        storage.write(WriteBatch(start, hard_state=hard_state, membership=old))
-        sink = storage.create_snapshot_sink(header.snapshot.file_id)
-
-        def append(entries: list[Entry]) -> None:
-            storage.write(WriteBatch(entries=[*map(sessions.repair, entries)]))
-            unapproved_terms.update(each.term for each in entries if each.index > header.approved)
-
-        try:
-            found = read_backup(file, on_progress, append, sink.write)
-            if found != backup:
-                raise StorageCorrupted(f"{file} was replaced during the restore: repeat it")
-            if header.snapshot.file_id:
-                sink.finish()
-                storage.save_snapshot(Snapshot(header.snapshot.encode(), metadata))
-        finally:
-            sink.abort()
-        storage.recover(address, force=True)  # `read_backup` has just checked the data
-        if header.approved:
-            # A stale backup can end between a failed entry and its rejection. The new cluster must
-            # serve, and the file keeps the entry. So its leader may reject an unapproved entry.
-            report = Report(header.approved, tuple(sorted(unapproved_terms)))
-            uid = storage.membership().cluster_uid
-            write_note(storage.restart_files(), uid, header.approved, report)
-        return storage.membership()
-
-
-def _lost_sessions(file: Path, backup: VerifiedBackup) -> LostSessions:
-    """Return the corrections that the entries of `backup` need. Raises StorageError."""
-    if backup.format_version != OLDEST_FORMAT:
-        return LostSessions()
-    with os_errors(file, "read"), open_snapshot_in(file, backup) as snapshot:
-        sessions = LostSessions(session_ids_of(snapshot))
-
-    def read(entries: list[Entry]) -> None:
-        sessions.read(entries)
-        for command in map(state_command, entries):
-            if isinstance(command, RejectFailed):
-                sessions.first_rejected = min(command.index, sessions.first_rejected)
-
-    read_backup(file, lambda *_: None, read)
-    return sessions
+# -- a new cluster from a snapshot --------------------------------------------------------
 
 
 def restore_snapshot(

@@ -14,7 +14,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from raftify import RaftifyError
-from raftify.node.start.open_store import restore_backup
+from raftify.features.backups import restore_backup
 from raftify.settings.peers import Address
 from raftify.storage.backup_file import read_backup
 from raftify.testing import CheckFailed

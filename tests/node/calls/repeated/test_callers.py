@@ -11,7 +11,7 @@ import pytest
 from raftify import Config, LmdbStorage, Raft
 from raftify.core.runs import singles
 from raftify.core.types import Entry
-from raftify.node.start.open_store import restore_backup
+from raftify.features.backups import restore_backup
 from raftify.settings.peers import Address
 from raftify.storage.backup_file import read_backup
 from raftify.testing import MemoryNetwork
