@@ -36,7 +36,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextvars import copy_context
 from typing import Any, Protocol, TypeVar
 
@@ -355,3 +355,16 @@ class RawNodeView(Protocol):
     def progress(self, node_id: int) -> ProgressStatus | None: ...
 
     def status(self) -> Status: ...
+
+
+def first_of_quorum(raw: RawNodeView, values: Iterable[tuple[float, int]]) -> float | None:
+    """Return the first of the values whose node completes a quorum, or None.
+
+    Example: of three voters, `[(0.1, 2), (0.4, 1), (0.9, 3)]` gives 0.4, the value of node 1.
+    """
+    node_ids = set()
+    for value, node_id in values:
+        node_ids.add(node_id)
+        if raw.has_quorum(node_ids):
+            return value
+    return None

@@ -154,6 +154,7 @@ class Discovery:
     def __init__(self, context: NodeContext, settings: ClusterSettings, random: Random) -> None:
         self._state = context.state
         self._raw = context.raw
+        self.has_leader = context.has_leader
         #: Why the data directory or the state machine forbids this node to create a cluster, or "".
         self.creation_problem = settings.directory_problem
         self._transport = context.transport
@@ -314,11 +315,6 @@ class Discovery:
         """
         members = self._state.membership.peers.values()
         return address in self.addresses or any(peer.address == address for peer in members)
-
-    def has_leader(self) -> bool:
-        """Return True if this node leads, or is in contact with a leader."""
-        state = self._state
-        return state.is_leader or (state.leader_id != INVALID_ID and not self._raw.is_leader_silent)
 
     def has_listened(self, *, extra_seconds: float = 0.0) -> bool:
         """Return True if the members of another cluster have had the time to call and to answer.

@@ -36,7 +36,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from types import MappingProxyType
@@ -45,6 +44,7 @@ from typing import Final
 from raftify.errors import Overloaded, RaftifyError
 from raftify.node.members.leader_calls import LeaderClient
 from raftify.node.shared.context import NodeContext
+from raftify.node.shared.queue import first_of_quorum
 from raftify.node.status.problems import HealthMonitor
 from raftify.settings.peers import label_of
 from raftify.transport.connection.tls import days_left
@@ -133,22 +133,11 @@ class MetricsCollector:
         A joint configuration needs a majority of both sets of voters. The result is None if no
         quorum has sent messages since this node became the leader.
         """
-        conf = self._state.membership.conf_state
-        ages = [self._last_majority_contact(conf.voters, now)]
-        if conf.voters_outgoing:
-            ages.append(self._last_majority_contact(conf.voters_outgoing, now))
-        known = [age for age in ages if age is not None]
-        return max(known) if len(known) == len(ages) else None
-
-    def _last_majority_contact(self, voters: Iterable[int], now: float) -> float | None:
-        own_id = self._state.node_id
-        ages = [
-            0.0 if voter == own_id else self._activity.last_contact_as_leader(voter, now)
-            for voter in voters
-        ]
-        known = sorted(age for age in ages if age is not None)
-        majority = len(ages) // 2 + 1
-        return known[majority - 1] if len(known) >= majority else None
+        ages = [(0.0, self._state.node_id)]
+        for node_id in self._state.membership.member_ids():
+            if (age := self._activity.last_contact_as_leader(node_id, now)) is not None:
+                ages.append((age, node_id))
+        return first_of_quorum(self._raw, sorted(ages))
 
 
 class Readiness:
