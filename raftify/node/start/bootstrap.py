@@ -126,9 +126,7 @@ class ClusterBootstrap:
         self._own_membership = own_membership
         self._on_failed = on_failed
         self._logger = context.logger
-        config = context.config
-        self._timeout = config.conf_change_request_timeout
-        self._election_timeout = config.election_timeout
+        self._timeout = context.config.conf_change_request_timeout
         self.discovery = discovery
         self._rivals = rivals
         #: The program has set the id of this node, or gets it from `Raft.request_id`.
@@ -450,7 +448,7 @@ class ClusterBootstrap:
         # A caller that answers that it is new has no data. It calls because it has taken its id in
         # a planned cluster.
         found = self.discovery.answers(max_age=MAX_LISTEN)
-        return [a for a in self.discovery.callers() if a not in found or not found[a].is_new]
+        return [a for a in self.discovery.callers if a not in found or not found[a].is_new]
 
     def planned_uid(self) -> str:
         """Return the UID of the cluster that this node is ready to create, or ""."""
@@ -515,7 +513,7 @@ class ClusterBootstrap:
         names = ", ".join(silent or self._settings.addresses)
         return "; ".join([f"an answer of {names}", *rejections])
 
-    def _is_ambiguous(self, members: Iterable[DiscoveryAnswer]) -> bool:
+    def _is_ambiguous(self, members: list[DiscoveryAnswer]) -> bool:
         """Return True if a new node finds two clusters that are not related by a recovery."""
         uids = {a.membership.cluster_uid: a.node.address for a in _without_predecessors(members)}
         if len(uids) > 1:
@@ -582,7 +580,8 @@ class ClusterBootstrap:
         """
         state, now = self._state, asyncio.get_running_loop().time()
         if reason != state.start.waiting_for:
-            state.start.wait_for(reason, is_for_leader=is_for_leader)
+            state.start.waiting_for = reason
+            state.start.is_waiting_for_leader = is_for_leader
             self._log_at = now + _LOG_DELAY
             self._wait_level = logging.WARNING if needs_operator else logging.INFO
         if reason and now >= self._log_at:
@@ -652,7 +651,7 @@ class ClusterBootstrap:
         All members start with the same log if they have the first membership. After a change of
         the membership, only the leader can send the log.
         """
-        self._state.start.expect_proof()
+        self._state.start.expects_proof = True
         # The first log must have the real store ids. Most answers have only their fingerprints.
         is_first = membership.index == BOOTSTRAP_INDEX and own.store_id != store_of(own)
         first_log = bootstrap_state(membership).snapshot if is_first else None
@@ -678,7 +677,7 @@ class ClusterBootstrap:
                 ticket = await remote.request_id(
                     state.address, state.identity.store_id, timeout=self._timeout
                 )
-                state.start.expect_proof()
+                state.start.expects_proof = True
                 await self._assign_id(ticket.reserved_id, ticket.cluster_uid)
             await ask_to_join(
                 self._context,
@@ -706,7 +705,7 @@ class ClusterBootstrap:
         A leader needs an election timeout to find out that a member is lost, or to step down.
         """
         now = asyncio.get_running_loop().time()
-        after += 2 * self._election_timeout
+        after += 2 * self._context.config.election_timeout
         if self._conflict_since is None:
             self._conflict_since = now
         if now - self._conflict_since >= after:
@@ -714,9 +713,8 @@ class ClusterBootstrap:
         self._wait_for(f"the cluster to accept it: {error}", needs_operator=True)
 
 
-def _without_predecessors(members: Iterable[DiscoveryAnswer]) -> list[DiscoveryAnswer]:
+def _without_predecessors(members: list[DiscoveryAnswer]) -> list[DiscoveryAnswer]:
     """Return the answers without those of clusters that were recovered as another one."""
-    members = list(members)
     old = {uid for a in members for uid in a.membership.predecessor_uids}
     return [answer for answer in members if answer.membership.cluster_uid not in old]
 
@@ -830,7 +828,7 @@ async def ask_to_join(
     # The membership now has the store id of this learner, so each leader can prove it. Before, an
     # operator may have added the node without it, and the leader may need the node for a quorum.
     if context.state.node_id in membership.conf_state.learners:
-        context.state.start.expect_proof()
+        context.state.start.expects_proof = True
 
 
 async def initialize(

@@ -37,7 +37,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final, NamedTuple
@@ -157,9 +157,7 @@ class Discovery:
         self.has_leader = context.has_leader
         #: Why the data directory or the state machine forbids this node to create a cluster, or "".
         self.creation_problem = settings.directory_problem
-        self._transport = context.transport
-        self._activity = context.activity
-        self._background = context.background
+        self._context = context
         self._settings = settings
         tls = context.config.tls
         self._has_certified_names = tls is not None and bool(tls.node_name)
@@ -180,8 +178,9 @@ class Discovery:
         self.rejections: dict[str, str] = {}
         #: By listed address: why the last question has not reached it.
         self.failures: dict[str, str] = {}
-        #: By address: when a node of another cluster has last called this node.
-        self._callers: dict[str, float] = {}
+        #: By address: when a node of another cluster has last called this node, in the last
+        #: `_EXPIRY` seconds.
+        self.callers: dict[str, float] = {}
         #: The store ids of new nodes, by fingerprint.
         self._store_ids: dict[str, str] = {}
         #: The running questions, by address.
@@ -291,14 +290,10 @@ class Discovery:
             return
         if address == self._state.address:
             return  # this node does not ask itself, so `has_listened` would wait for it
-        if address not in self._callers:
+        if address not in self.callers:
             self._next_round = 0.0  # ask it at the next tick
-        if address in self._callers or len(self._callers) < _MAX_CALLERS:
-            self._callers[address] = asyncio.get_running_loop().time()
-
-    def callers(self) -> Collection[str]:
-        """Return the addresses that `record_caller` has accepted in the last `_EXPIRY` seconds."""
-        return self._callers
+        if address in self.callers or len(self.callers) < _MAX_CALLERS:
+            self.callers[address] = asyncio.get_running_loop().time()
 
     # -- questions --------------------------------------------------------------------------
 
@@ -336,7 +331,7 @@ class Discovery:
 
     def silent_callers(self) -> list[str]:
         """Return the callers of other clusters that have not answered a question."""
-        return [address for address in self._callers if address not in self._received]
+        return [address for address in self.callers if address not in self._received]
 
     def has_asked_all(self) -> bool:
         """Return True if each address has answered a question, or has failed to do so."""
@@ -358,7 +353,7 @@ class Discovery:
         is_starting = self._rounds <= _FAST_ROUNDS and self.is_new()
         self._next_round = now + (_FAST_INTERVAL if is_starting else _INTERVAL)
         oldest = now - _EXPIRY
-        self._callers = {a: at for a, at in self._callers.items() if at >= oldest}
+        self.callers = {a: at for a, at in self.callers.items() if at >= oldest}
         self._received = {a: r for a, r in self._received.items() if r.asked_at >= oldest}
         # A leader needs the DNS names only to look for other clusters, so it resolves them rarely.
         needs_names = not self.has_leader() or (
@@ -373,7 +368,7 @@ class Discovery:
             old = self._connections.get(address)
             if old is not None and (address not in wanted or now >= old.close_at):
                 for remote in self._connections.pop(address).remotes.values():
-                    self._background.add(asyncio.create_task(remote.close()))
+                    self._context.background.add(asyncio.create_task(remote.close()))
             if address in wanted:
                 self._connections.setdefault(address, _Connections(now + _CONNECTION_SECONDS))
                 self._start(address, self._ask(address, now, on_answer))
@@ -382,11 +377,12 @@ class Discovery:
         """Return the addresses for this round; the module docstring has the rules."""
         state = self._state
         members = state.membership.peers.values()
-        wanted = {*self._callers}
+        wanted = {*self.callers}
         if state.is_leader or not self.has_leader():
             wanted.update(self.addresses, (peer.address for peer in members))
         if state.is_leader:
-            active = {i for i in state.membership.peers if not self._activity.is_inactive(i)}
+            is_inactive = self._context.activity.is_inactive
+            active = {i for i in state.membership.peers if not is_inactive(i)}
             wanted -= {peer.address for peer in members if peer.node_id in active}
             # `cluster` can have other names for the addresses of members.
             wanted -= {
@@ -415,14 +411,14 @@ class Discovery:
         task = asyncio.create_task(work)
         self._asking[key] = task
         task.add_done_callback(lambda _: self._asking.pop(key, None))
-        self._background.add(task, f"ask {key}")
+        self._context.background.add(task, f"ask {key}")
 
     async def _resolve(self) -> None:
         """Replace `addresses` by the current addresses of the DNS names in the settings."""
         found: list[str] = []
         for address in self._settings.addresses:
             try:
-                found += await self._transport.resolve(address)
+                found += await self._context.transport.resolve(address)
             except RaftifyError as error:
                 self.rejections[address] = str(error)
             else:
@@ -455,7 +451,7 @@ class Discovery:
         state, is_new = self._state, self.is_new()
         remotes, key = self._connections[address].remotes, (name, state.node_id, state.cluster_uid)
         if key not in remotes:
-            remotes[key] = self._transport.connect(address, name=name)
+            remotes[key] = self._context.transport.connect(address, name=name)
         return await remotes[key].discover(
             state.address,
             "" if is_new else state.cluster_uid,

@@ -121,8 +121,12 @@ def prepare_store(
     elif owner is None or (node_id == INVALID_ID and _has_no_log_and_no_vote(storage)):
         # A node of `Raft.open` that stopped before it received a log looks for a cluster again.
         membership = _initial_membership(node_id, address, config, store_id)
-        if membership.peers:
-            _check_is_no_earlier_member(storage)
+        if membership.peers and was_member(storage):
+            raise StorageIdentityMismatch(
+                f"{storage.path} contains the log of an earlier member of a cluster, so this node "
+                "must not create a new cluster: join the existing one with an id from "
+                "Raft.request_id, or use an empty directory"
+            )
         storage.initialize(identity, membership)
         if membership.peers:
             logger.info("node %d bootstraps a cluster of one", node_id)
@@ -167,16 +171,10 @@ def _has_no_log_and_no_vote(storage: StableStorage) -> bool:
     return has_no_log and storage.initial_state().hard_state == HardState()
 
 
-def _creates_cluster(node_id: int, config: Config) -> bool:
-    """Return True if a new node of `Raft.bootstrap` creates a cluster. All other nodes wait."""
-    peers = initial_peers_of(config)
-    return node_id == 1 if peers is None else node_id in peers
-
-
 def bootstrap_settings(node_id: int, config: Config) -> ClusterSettings:
     """Return how a node of `Raft.bootstrap` finds its cluster: only with `initial_peers`."""
     peers = initial_peers_of(config)
-    if peers is None or not _creates_cluster(node_id, config):
+    if peers is None or node_id not in peers:
         return ClusterSettings()
     addresses = tuple(peer.address for peer in peers.values())
     return ClusterSettings(addresses, can_create=True, initial_peers=peers)
@@ -307,16 +305,6 @@ def _check_not_copied(storage: StableStorage) -> None:
         )
 
 
-def _check_is_no_earlier_member(storage: StableStorage) -> None:
-    """Raise StorageIdentityMismatch if the log directory contains a log that was set aside."""
-    if was_member(storage):
-        raise StorageIdentityMismatch(
-            f"{storage.path} contains the log of an earlier member of a cluster, so this node must "
-            "not create a new cluster: join the existing one with an id from Raft.request_id, or "
-            "use an empty directory"
-        )
-
-
 def _check_identity(identity: StoreIdentity, node_id: int, config: Config) -> None:
     if identity.cluster_id != config.cluster_id:
         raise StorageIdentityMismatch(
@@ -334,15 +322,16 @@ def _initial_membership(
     node_id: int, address: Address, config: Config, store_id: str
 ) -> Membership:
     """Return the first membership of a new storage. It is empty if the node waits for others."""
-    if not _creates_cluster(node_id, config):
-        return Membership()
     peers = initial_peers_of(config)
-    if peers is not None:
-        check_initial_member(node_id, address, peers, "Config.initial_peers")
-        if len(peers) > 1:
-            return Membership()
-    own = Peer(node_id, address) if peers is None else peers[node_id]
-    return first_membership(config.cluster_id, [replace(own, store_id=store_id)])
+    if peers is None:
+        own = Peer(node_id, address, store_id)
+        return first_membership(config.cluster_id, [own]) if node_id == 1 else Membership()
+    if node_id not in peers:
+        return Membership()
+    check_initial_member(node_id, address, peers, "Config.initial_peers")
+    if len(peers) > 1:
+        return Membership()
+    return first_membership(config.cluster_id, [replace(peers[node_id], store_id=store_id)])
 
 
 # -- a new cluster from a snapshot --------------------------------------------------------
@@ -450,9 +439,6 @@ def _check_source(file: Path, backend: Backend | None) -> int | None:
     Raises:
         ConfigError: the node that wrote the file has never used it.
     """
-    advice = (
-        "Use the snapshot of another node. To use this one anyway, copy it to another directory"
-    )
     if file.suffix != FINISHED_SUFFIX or file.parent.name != SNAPSHOT_DIRECTORY:
         return checksum_in_name(file.name)
     try:
@@ -463,7 +449,8 @@ def _check_source(file: Path, backend: Backend | None) -> int | None:
     if file.name != name_of(latest.file_id):
         raise ConfigError(
             f"bootstrap_from_snapshot: the log beside {file} does not name it, so its node may "
-            f"have discarded it. {advice}"
+            "have discarded it. Use the snapshot of another node. To use this one anyway, copy it "
+            "to another directory"
         )
     return latest.crc32
 

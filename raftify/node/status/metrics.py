@@ -71,11 +71,9 @@ class MetricsCollector:
 
     def __init__(self, context: NodeContext, monitor: HealthMonitor) -> None:
         self._monitor = monitor
-        self._tls = context.config.tls
+        self._context = context
         self._state = context.state
         self._raw = context.raw
-        self._storage = context.storage
-        self._activity = context.activity
         #: The latest indexes. A closed storage cannot be read anymore.
         self._last_index = self._snapshot = self._compacted_index = 0
 
@@ -84,8 +82,8 @@ class MetricsCollector:
         state, raw = self._state, self._raw
         if not state.has_ended():
             self._last_index = raw.last_index
-            self._snapshot = self._storage.latest_snapshot().metadata.index
-            self._compacted_index = self._storage.first_index() - 1
+            self._snapshot = self._context.storage.latest_snapshot().metadata.index
+            self._compacted_index = self._context.storage.first_index() - 1
         is_leader = state.is_leader
         now = state.now()
         problems = () if state.has_ended() else self._monitor.problems.items()
@@ -106,7 +104,7 @@ class MetricsCollector:
             peers=MappingProxyType(self._peers(now) if is_leader else {}),
             last_quorum_contact_seconds=self.last_quorum_contact(now) if is_leader else None,
             failure=str(state.failure) if state.failure is not None else "",
-            certificate_days_left=days_left(self._tls),
+            certificate_days_left=days_left(self._context.config.tls),
             problems=tuple(replace(problem, seconds=now - start) for problem, start in problems),
         )
 
@@ -117,7 +115,7 @@ class MetricsCollector:
                 progress.matched,
                 progress.next_idx,
                 progress.state,
-                self._activity.last_contact_seconds(node_id, now),
+                self._context.activity.last_contact_seconds(node_id, now),
                 progress.recent_active,
                 progress.paused,
                 progress.inflight,
@@ -133,11 +131,10 @@ class MetricsCollector:
         A joint configuration needs a majority of both sets of voters. The result is None if no
         quorum has sent messages since this node became the leader.
         """
-        ages = [(0.0, self._state.node_id)]
-        for node_id in self._state.membership.member_ids():
-            if (age := self._activity.last_contact_as_leader(node_id, now)) is not None:
-                ages.append((age, node_id))
-        return first_of_quorum(self._raw, sorted(ages))
+        state, activity = self._state, self._context.activity
+        ages = {i: activity.last_contact_as_leader(i, now) for i in state.membership.member_ids()}
+        known = [(age, node_id) for node_id, age in ages.items() if age is not None]
+        return first_of_quorum(self._raw, sorted([(0.0, state.node_id), *known]))
 
 
 class Readiness:
@@ -149,13 +146,12 @@ class Readiness:
         leader: LeaderClient,
         metrics: MetricsCollector,
     ) -> None:
-        config = context.config
         self._context = context
         self._state = context.state
         self._leader = leader
         self._metrics = metrics
-        self._election_timeout = config.election_timeout
-        self._max_lag = _MAX_LAG * self._election_timeout
+        self._max_silence = _MAX_SILENCE * context.config.election_timeout
+        self._max_lag = _MAX_LAG * context.config.election_timeout
         #: This node has applied all entries that were committed before this time.
         self._confirmed_at = float("-inf")
         self._task: asyncio.Task[None] | None = None
@@ -203,7 +199,7 @@ class Readiness:
         else:
             other = f"leader {label_of(state.membership, state.leader_id)}"
             silence = self._context.activity.last_contact_seconds(state.leader_id, now)
-        if silence is None or silence > _MAX_SILENCE * self._election_timeout:
+        if silence is None or silence > self._max_silence:
             return f"the node has no contact with {other}"
         return ""
 
@@ -212,20 +208,16 @@ class Readiness:
         while self._state.running is RunningState.RUNNING:
             start = asyncio.get_running_loop().time()
             try:
-                await self._state.wait_for_applied(await self._read_index(), timeout=self._max_lag)
+                index = await self._leader.call(
+                    _commit_index, timeout=self._max_silence, what="the health check"
+                )
+                await self._state.wait_for_applied(index, timeout=self._max_lag)
             except RaftifyError:
                 await asyncio.sleep(self._context.config.tick_interval)
             else:
                 self._confirmed_at = start
                 self._state.notify()
-                await asyncio.sleep(self._election_timeout)
-
-    async def _read_index(self) -> int:
-        return await self._leader.call(
-            _commit_index,
-            timeout=_MAX_SILENCE * self._election_timeout,
-            what="the health check",
-        )
+                await asyncio.sleep(self._context.config.election_timeout)
 
 
 async def _commit_index(leader: NodeApi, timeout: float) -> int:

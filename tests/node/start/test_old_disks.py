@@ -364,6 +364,7 @@ async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(
     await cluster.until(lambda: inside(test).state.running is RunningState.RUNNING)
     if claims_address:
         inside(test).state.setup = replace(inside(test).state.setup, address=b.address)
+        inside(test).state.address = b.address
         for machine in (a, b, c):
             await inside(machine).api.discover(test.address, "recovered", timeout=1)
     await asyncio.sleep(30)
