@@ -139,7 +139,7 @@ class Inside:
 
     def _all_parts(self) -> Iterable[object]:
         """Return each object that the kernel or a feature refers to, also through a method."""
-        found, waiting = {}, [self._node.kernel, *vars(self._node).values()]
+        found, waiting = {}, [self._node, *vars(self._node).values(), *self._node.kernel.features]
         while waiting:
             part = waiting.pop()
             part = part.__self__ if isinstance(part, MethodType) else part
