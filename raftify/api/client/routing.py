@@ -89,6 +89,8 @@ CHOICE_RETRY: Final = 1.0
 #: choice, within these limits in seconds.
 MIN_ANSWER_PATIENCE: Final = 0.02
 _MAX_ANSWER_PATIENCE: Final = 0.2
+#: Further reads of one iteration share the leader's heartbeats, which is less work for each.
+MAX_CONFIRMED_READS: Final = 32
 
 
 # -- calls for the leader --------------------------------------------------------------------
@@ -374,13 +376,19 @@ class ConfirmedReads:
         self._unsent: _Round | None = None
         self._patience = MIN_ANSWER_PATIENCE
 
-    async def query(self, data: bytes, leader: RemoteNode, timeout: float) -> bytes:
+    def query(self, data: bytes, leader: RemoteNode, timeout: float) -> Awaitable[bytes]:
         """Make one attempt of a query at `leader`."""
+        if self._unsent is not None and self._unsent.reads >= MAX_CONFIRMED_READS:
+            return leader.query(data, timeout=timeout)
+        return self._query(data, leader, timeout)
+
+    async def _query(self, data: bytes, leader: RemoteNode, timeout: float) -> bytes:
         loop = asyncio.get_running_loop()
         start = loop.time()
         deadline = start + timeout
         if leader is self._leader and (choice := self.choice):
             own_round = self._join_round(choice, loop)
+            own_round.reads += 1
             try:
                 result = await leader.query(data, timeout=timeout, confirmation=choice)
             except QueryFailed:
@@ -485,6 +493,7 @@ class _Round:
     loop: asyncio.AbstractEventLoop
     #: Empty until the question is sent.
     answers: Sequence[asyncio.Future[bytes]] = ()
+    reads: int = 0
 
 
 def _all_yes(answers: Sequence[asyncio.Future[bytes]]) -> bool:

@@ -274,8 +274,13 @@ class ProposeHandler:
         """Queue the error of a run, or the outcome of a read."""
         # asyncio logs an exception that is never retrieved, so do that also after the end.
         error = self._cancellation() if future.cancelled() else future.exception()
-        if item in self._running:
-            self._on_outcomes(item, [future.result() if error is None else error])
+        if item not in self._running:
+            return
+        outcome = future.result() if error is None else error
+        if isinstance(outcome, bytes) and len(outcome) <= _SMALL_BYTES:
+            self._queue(item, 1, len(outcome), [outcome])  # optimized: the usual read
+        else:
+            self._on_outcomes(item, [outcome])
 
     def _on_outcomes(self, item: _Item, outcomes: Sequence[Any]) -> None:
         """Queue the next outcomes of an item, unless it or the stream has ended."""

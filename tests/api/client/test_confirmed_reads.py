@@ -6,7 +6,12 @@ from unittest.mock import patch
 import pytest
 
 from raftify import RejectEntry
-from raftify.api.client.routing import CHOICE_PERIOD, CHOICE_RETRY, MIN_ANSWER_PATIENCE
+from raftify.api.client.routing import (
+    CHOICE_PERIOD,
+    CHOICE_RETRY,
+    MAX_CONFIRMED_READS,
+    MIN_ANSWER_PATIENCE,
+)
 from raftify.core.raw_node import RawNode
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import DeadlineExceeded, NoLeader, NotLeader
@@ -94,6 +99,15 @@ def test_concurrent_reads_share_a_question_and_need_no_heartbeats(size):
         assert (rounds.call_count, questions.call_count) == (int(size == 1), size // 2)
 
     test()
+
+
+@with_shelf()
+async def test_the_rest_of_a_burst_shares_heartbeats(cluster):
+    client = await new_reader(cluster)
+    count = 2 * MAX_CONFIRMED_READS
+    with spy(RawNode, "read_index") as rounds:
+        assert await asyncio.gather(*(client.query(b"") for _ in range(count))) == [b"old"] * count
+    assert 0 < rounds.call_count < 4
 
 
 @with_shelf()
