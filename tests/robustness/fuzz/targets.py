@@ -13,18 +13,18 @@ INSTRUMENTED = ("raftify", "examples")
 #: By the name of its function, the module of a target and a pattern for the modules whose branches
 #: guide the fuzzer. Instrumented code is slow, and other modules would hide the progress.
 TARGETS = {
-    "session_entries": ("sessions", r"formats\.(sessions|early)"),
-    "session_table": ("sessions", r"formats\.(sessions|early)"),
+    "session_entries": ("sessions", r"wire\.old_formats"),
+    "session_table": ("sessions", r"wire\.old_formats"),
     "machines": ("examples", r"^examples\.(?!support)"),
-    "administration": ("cluster", r"raftify\.(cluster|peers)|_handlers|loop\.(conf|prop)"),
-    "answers": ("cluster", r"raftify\.(client|cluster|peers)|remote_node"),
-    "handle": ("custom_transport", r"transport\.(custom|incoming|protocol)"),
-    "protobuf": ("wire", r"raftify\.(wire|peers)|confchange_codec"),
-    "metadata": ("wire", r"protocol\.handshake|raftify\.peers"),
+    "administration": ("cluster", r"node\.(start|members|calls)|\.peers|loop\.(conf|prop)"),
+    "answers": ("cluster", r"api\.client|node\.(start|members)|\.peers|remote_node"),
+    "handle": ("custom_transport", r"transport\.(custom|incoming|rpcs|handshake|authorization)"),
+    "protobuf": ("wire", r"raftify\.wire|settings\.peers|confchange_codec"),
+    "metadata": ("wire", r"transport\.handshake|settings\.peers"),
     "core": ("wire", r"raftify\.core"),
     "command_line": ("responses", r"cli\.|wire\.report|monitoring\."),
-    "snapshots": ("files", r"snapshot_header|formats\.sessions|backup_file|_receiver"),
-    "certificates": ("files", r"connection\.authority|config\.secret"),
+    "snapshots": ("files", r"wire\.(records|old_formats)|backup_file|incoming\.server"),
+    "certificates": ("files", r"connection\.authority|settings\.tls"),
 }
 
 
