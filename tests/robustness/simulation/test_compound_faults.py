@@ -9,6 +9,7 @@ from random import Random
 
 import pytest
 
+from raftify.core.runs import singles
 from raftify.core.types import Message, MessageType, Role
 from raftify.settings.config import Config
 from raftify.testing.fault_injection.context import NotPossible, RunContext
@@ -28,6 +29,7 @@ from tests.robustness.simulation.compound_faults import (
     snapshot_during_change,
 )
 from tests.robustness.simulation.helpers import context_of
+from tests.robustness.simulation.requests import propose_many
 from tests.support.inspection import inside
 
 pytestmark = pytest.mark.slow
@@ -75,8 +77,9 @@ class MessageCounter(Observer):
             self.old_snapshots += index <= log.committed
             self.snapshot_over_conflict += index <= log.last_index() and log.term(index) != term
         elif message.msg_type is MessageType.APPEND and log.unstable.entries:
-            indexes = [entry.index for entry in message.entries if entry.index <= log.last_index()]
-            terms = [entry.term for entry in message.entries[: len(indexes)]]
+            entries = singles(message.entries)
+            indexes = [entry.index for entry in entries if entry.index <= log.last_index()]
+            terms = [entry.term for entry in entries[: len(indexes)]]
             self.replaced_unwritten += [log.term(index) for index in indexes] != terms
 
 
@@ -173,10 +176,16 @@ def test_minority_receives_snapshot_that_replaces_its_entries() -> None:
     assert counter.snapshot_over_conflict >= 2
 
 
+@pytest.mark.timeout(240)
 def test_frozen_node_receives_messages_of_both_leaders_at_once() -> None:
+    async def after_writes(context, random):
+        for _ in range(4):  # with its first window, the old leader would append few entries
+            await propose_many(context, random, context.require_leader(), 5)
+        await freeze_across_elections(context, random)
+
     counter = MessageCounter()
-    for seed in range(80):  # about one of ten has such a message
-        assert run_fault(freeze_across_elections, seed, counter, size=5) == []
+    for seed in range(200):  # about one of twenty has such a message
+        assert run_fault(after_writes, seed, counter, size=5) == []
         if counter.replaced_unwritten >= 3:
             break
     assert counter.replaced_unwritten >= 3
