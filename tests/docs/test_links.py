@@ -1,4 +1,4 @@
-"""The files and functions that architecture.md names exist."""
+"""The files and functions that the pages on the architecture name exist."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from tests.docs.quotations import check_names
 pytestmark = pytest.mark.slow
 
 
-def test_the_architecture_page_names_existing_files_and_functions() -> None:
-    paths, names = check_names(TOP / "docs/internals/architecture.md")
+@pytest.mark.parametrize("page", ["architecture.md", "code-paths.md"])
+def test_the_page_names_existing_files_and_functions(page) -> None:
+    paths, names = check_names(TOP / "docs/internals" / page)
     assert len(paths) > 20
     assert len(names) > 20
