@@ -23,6 +23,7 @@ from raftify.errors import (
     StoreIdMismatch,
 )
 from raftify.settings.peers import InitialRole, Peer, Peers
+from raftify.transport.run import FIRST_WINDOW
 from tests.support.inspection import inside
 from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally, Tally
@@ -334,11 +335,12 @@ async def test_quit_ends_all_pending_calls(tmp_path: Path) -> None:
         await asyncio.sleep(0)
         await cluster.stop(first_node)
         await first_node.raft.quit()
-        for task in waiting:
+        for task in waiting[:FIRST_WINDOW]:
             with pytest.raises(OutcomeUnknown):
                 await task
-        with pytest.raises(NodeStopped):
-            await reading
+        for task in (*waiting[FIRST_WINDOW:], reading):  # these proposals have not left the caller
+            with pytest.raises(NodeStopped):
+                await task
 
 
 @pytest.mark.parametrize("timeout", [float("nan"), float("inf"), 0, -1, "5", True])

@@ -1,4 +1,4 @@
-"""Backup files and their commands, without nodes. See also cluster/test_restore.py."""
+"""Backup files and their commands, without nodes. See also node/start/test_restore.py."""
 
 from __future__ import annotations
 

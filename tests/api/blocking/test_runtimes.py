@@ -253,7 +253,7 @@ def test_threads_of_grpc_that_end_during_the_fork_are_no_error(tmp_path: Path) -
         import os, time
         os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
         import grpc
-        from raftify.grpc_fixes import grpc_forks as forks
+        from raftify.concurrency import forks
         others = [grpc.insecure_channel("127.0.0.1:7171")]
         while not forks._core_threads():
             time.sleep(0.01)

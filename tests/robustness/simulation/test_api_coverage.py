@@ -26,7 +26,7 @@ VARIABLES: dict[type, set[str]] = {
 EXCEPTIONS = {
     (Raft, "bootstrap"): "a simulated machine opens its own disk and creates the node itself",
     (Raft, "open"): "tests/support/lifecycle.py starts nodes in the same way",
-    (Raft, "ready"): "the random starts in tests/cluster call it",
+    (Raft, "ready"): "the random starts in tests/node call it",
     (Raft, "handle"): "the simulated network passes each request to the node's transport",
     (Raft, "run"): "the simulator runs the nodes",
     (Raft, "wait_until_stopped"): "SimulatedNode.ended waits for the end of the process",
