@@ -52,7 +52,7 @@ NAMES = {
     "raftify.*.raise_feature_level: removed": "Delete the call of `raise_feature_level`",
     "raftify-cli member raise-feature-level: removed": "Delete the command `raise-feature-level`",
     "raftify.core.Entry*decoded*: removed": "Keep such objects in your own table",
-    "raftify*.MemStorage.add_finished_file: removed": "Write the file through `create_snapshot_sink`",
+    "raftify*.MemStorage.add_finished_file: removed": "through `create_snapshot_sink`",
 }
 
 EDITS = [
