@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from raftify import ApplyFailed
 from raftify.testing.simulation import InvariantFailure
 
 pytestmark = pytest.mark.slow
@@ -54,7 +55,7 @@ def snapshots_nothing(self: Any) -> bytes:
 def test_the_example_detects_wrong_snapshots(method: str, defect: Callable[..., object]) -> None:
     counter, test = load_example()
     setattr(counter, method, defect)
-    with pytest.raises(AssertionError) as caught:
+    with pytest.raises(ApplyFailed, match="but a second instance") as caught:
         test()
     assert caught.value.__notes__[0].startswith("seed ")
 
