@@ -84,6 +84,7 @@ Query = tuple[asyncio.Future[Any], Any]
 #: - An exception of the function fails all queries of the batch that have no result.
 AnswerQueries = Callable[[list[Query]], Awaitable[None]]
 
+#: A view gets at most `_MAX_QUERIES` queries, and starts none after these seconds.
 _VIEW_SECONDS: Final = 0.005
 #: A reader counts as slow after these seconds. It is checked again at this interval.
 _SLOW_SECONDS: Final = 0.02
