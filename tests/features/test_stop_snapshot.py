@@ -216,6 +216,9 @@ class Incomplete(CheckedOrders):
     def snapshot(self) -> bytes:
         return "".join(self.names[:1]).encode()
 
+    def note_state(self, request):
+        """Switch off the check that would find this mistake, as a large state does."""
+
 
 @pytest.mark.slow
 @simulated(1, machine=Incomplete, invariants=False)

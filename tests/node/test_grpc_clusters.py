@@ -21,7 +21,7 @@ class SlowPlain(PlainTally):
     """Has plain methods that block their thread. The entry b"slow" takes 0.8 s."""
 
     def apply(self, data: bytes) -> bytes:  # type: ignore[override]  # plain or async, both are fine
-        time.sleep(0.8 if data == b"slow" else 0.01 if data.startswith(b"moment") else 0)
+        time.sleep(0.8 if data == b"slow" else 0.1 if data.startswith(b"moment") else 0)
         return super().apply(data)
 
     def snapshot(self) -> bytes:  # type: ignore[override]  # likewise
@@ -67,20 +67,20 @@ async def test_blocking_state_machine_methods_delay_no_heartbeat(tmp_path: Path)
 
 
 async def test_results_are_returned_before_the_whole_batch_is_applied(tmp_path: Path) -> None:
-    """Each of 150 entries takes 10 ms, and the election timeout is 0.2 s.
+    """Each of 15 entries takes 100 ms, and the election timeout is 0.2 s.
 
     After a second in `apply`, a snapshot would be due. It takes 0.8 s, and would end the wait.
     """
     async with LocalCluster(tmp_path, SlowPlain, tick_interval=0.02) as cluster:
         node = await cluster.bootstrap()
-        tasks = [asyncio.create_task(node.raft.propose(f"moment{i}".encode())) for i in range(150)]
+        tasks = [asyncio.create_task(node.raft.propose(f"moment{i}".encode())) for i in range(15)]
         await tasks[0]
         assert not tasks[-1].done()
         await cluster.stop(node)  # it waits while results arrive, also beyond an election timeout
-        assert len(await asyncio.gather(*tasks)) == 150
+        assert len(await asyncio.gather(*tasks)) == 15
         again = cluster.restart(node)
         await again.raft.read_index()
-        assert len(again.machine.order) == 150
+        assert len(again.machine.order) == 15
 
 
 async def test_proposals_of_the_maximum_size_from_followers_and_clients(tmp_path: Path) -> None:
