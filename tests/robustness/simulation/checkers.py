@@ -166,9 +166,7 @@ class LeaderTaskChecker(Actor, Observer):
             return
         late = 0.0 if run.lost_at is None else context.now - run.lost_at
         machine = context.machine_of(node)
-        had_timing_fault = (
-            machine.has_timing_fault() or machine.timing_fault_until >= context.now - late
-        )
+        had_timing_fault = machine.timing_fault_until >= context.now - late
         if late > _CLEANUP_SECONDS + _STOP_TOLERANCE and not had_timing_fault:
             context.fail(f"{node} stops its task for term {term} {late} s after it lost leadership")
 

@@ -114,7 +114,7 @@ class Facts(Observer):
         disk = node.storage
         return (
             node.running
-            and not (node.frozen or self._context.machine_of(node).has_timing_fault())
+            and not (node.frozen or self._context.machine_of(node).timing_faults)
             and not (disk.fail_reads or disk.fail_writes or disk.room_bytes is not None)
             and max(node.disk_latency, node.apply_latency, node.write_stalled_seconds()) < 0.01
         )

@@ -218,11 +218,7 @@ class WatchClient(Actor):
         """Return True if the same process runs, was never frozen, and had a correct clock."""
         machine = self.context.machine_of(node)
         is_same_process = node.running and node.start_count == start_count
-        return (
-            is_same_process
-            and machine.timing_fault_until < since
-            and not machine.has_timing_fault()
-        )
+        return is_same_process and machine.timing_fault_until < since
 
 
 def satisfies(metrics: Metrics, name: str, arguments: tuple[Any, ...]) -> bool:

@@ -20,7 +20,7 @@ from msgspec import defstruct
 
 from raftify import AbstractLogEntry, ConfigError, DataclassStateMachine
 from raftify.errors import UnsupportedCommand
-from raftify.state_machine import changes as state_values
+from raftify.state_machine import values as state_values
 from raftify.state_machine.encoding import fields as zones
 from raftify.state_machine.encoding.codec import EntryAdmission, json_result_codec
 from raftify.state_machine.encoding.fields import ZoneError
