@@ -50,8 +50,8 @@ def test_only_the_workarounds_use_private_names() -> None:
     names = [each.name for each in PRIVATE_NAMES if each not in common_words]
     pattern = re.compile(rf"cygrpc|grpc(\.aio)?\._[a-z]|[.\"(](?<!self\.)({'|'.join(names)})\b")
     texts = {path: path.read_text() for path in Path(raftify.__file__).parent.rglob("*.py")}
-    users = {path.parent for path, text in texts.items() if "grpc" in text and pattern.search(text)}
-    assert users == {Path(poller.__file__).parent}
+    users = {path.name for path, text in texts.items() if "grpc" in text and pattern.search(text)}
+    assert users == {"grpc_fixes.py", "forks.py"}
 
 
 @pytest.mark.real

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftify import AbstractStateMachine, Config
+from raftify import AbstractStateMachine, Config, not_replicated
 from raftify.testing.simulation import simulate
 from raftify.transport.custom.remote import IS_WORKING
 from raftify.transport.custom.transport import NetworkServer
@@ -21,7 +21,8 @@ class Counter(AbstractStateMachine):
         return await self.query(data)
 
     async def query(self, data):
-        self.calls += 1
+        with not_replicated():
+            self.calls += 1
         return await asyncio.sleep(float(data), b"done")
 
     async def snapshot(self):
