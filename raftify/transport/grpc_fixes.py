@@ -1,4 +1,4 @@
-"""Workarounds for faults of grpcio. No other module uses a private name of that library.
+"""Workarounds for faults of grpcio. Apart from `forks.py`, only they use its private names.
 
     receive, UnaryCalls, end_stream   a cancelled read leaks its message
     with_workarounds                  a server leaks aborted calls, and logs needless tracebacks
