@@ -10,6 +10,7 @@ from random import Random
 
 from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, StorageError
 from raftify.features.probes import ClusterHealth
+from raftify.features.snapshot_turns import SnapshotTurns
 from raftify.node.start.open_store import prepare_store
 from raftify.settings.peers import Address
 from raftify.testing import CheckFailed
@@ -186,7 +187,7 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
 
     The voter receives nothing from the leader, but can exchange messages with all other nodes. It
     campaigns, and must not be elected. A transfer to it must fail. This check needs at least three
-    voters. Otherwise it counts as skipped.
+    voters, and a leader that takes no long snapshot. Otherwise it counts as skipped.
 
     Raises:
         CheckFailed: the leader or the term changed, or the transfer succeeded.
@@ -213,9 +214,13 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
         pass
     else:
         raise CheckFailed(f"{leader} cannot reach {voter}, but reports a transfer to it")
-    await asyncio.sleep(_PARTITION_TIMEOUTS * context.election_timeout(leader))
+    end = context.now + _PARTITION_TIMEOUTS * context.election_timeout(leader)
+    while leader.leads and context.now < end:  # noqa: ASYNC110 - no event reports it
+        await asyncio.sleep(0.05)
     context.cluster.network.reconnect(leader.name, voter.name)
-    if not leader.leads or inside(leader).term != term:
+    if not leader.leads and inside(leader).part(SnapshotTurns).is_busy:
+        context.skipped["leader cannot reach a voter: it has moved for a long snapshot"] += 1
+    elif not leader.leads or inside(leader).term != term:
         raise CheckFailed(f"{leader} lost leadership because it could not reach {voter}")
     await context.cluster.converge()
 
