@@ -63,6 +63,7 @@ class Reader(AsyncExitStack):
         self.folder.mkdir()
         (self.folder / "protos").symlink_to(checkout / "protos")  # one page lets its reader copy it
         shutil.copy(checkout / "examples/memstore/store.py", self.folder)  # several pages do
+        shutil.copy(TOP / "examples/shop.py", self.folder)  # the pages of the guide continue it
         self._python_path = f"{checkout}{os.pathsep}{TOP}"
         self._stdout = directory / "stdout.txt"
         self._stderr = directory / "stderr.txt"

@@ -22,8 +22,8 @@ SETTINGS = """
 follow_imports = silent
 [mypy-cryptography.*,opentelemetry.*,rich.*]
 follow_imports = skip
-# Several guides import this module of the examples.
-[mypy-store]
+# Several pages import these modules of the examples.
+[mypy-shop,store]
 ignore_missing_imports = true
 # The reader of the page on other languages generates these modules.
 [mypy-raft_service_pb2,raft_service_pb2_grpc]
