@@ -116,7 +116,8 @@ async def test_attempts_without_a_response_use_no_memory() -> None:
 
     def futures() -> int:
         gc.collect()
-        return sum(isinstance(found, asyncio.Future) for found in gc.get_objects())
+        # `isinstance` would evaluate each lazy proxy in this process, such as Django's settings.
+        return sum(issubclass(type(found), asyncio.Future) for found in gc.get_objects())
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         before = futures()
