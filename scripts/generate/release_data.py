@@ -17,7 +17,8 @@ tests/compatibility/releases/NAME.tar.xz has a folder for each kind of state mac
 
 The log after the snapshot has plain and refused entries, digests, and changes of the membership.
 The wall clock steps back, and is unset for some time. If the release has these features, the log
-also has sessions with repetitions, failed entries, and the switch to version 2.
+also has sessions with repetitions, runs, failed entries, a series of them, and the switch to
+version 2.
 """
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ _START = datetime(2026, 1, 1, tzinfo=UTC)
 _HAS_VERSIONS = hasattr(raftify.AbstractStateMachine, "machine_version")
 #: Later releases have tags instead, and append no repetition.
 _HAS_SESSIONS = find_spec("raftify.sessions") is not None
+#: One command of these releases can discard several entries.
+_HAS_SERIES = hasattr(raftify, "EntryDiscarded")
 _DIGEST_INTERVAL = 0.2
 _CLI = "import sys; from raftify.cli.main import main; sys.exit(main())"
 
@@ -144,6 +147,8 @@ class Site:
             if _HAS_VERSIONS:
                 await self._put(session, f"bug in a session {name}")
                 await self._put(raft, f"bug {name}")
+            if _HAS_SERIES:
+                await asyncio.gather(*(self._put(raft, f"bug {name}-{i}") for i in range(12)))
             await self._put(session, f"last {name}")
         await asyncio.sleep(2 * _DIGEST_INTERVAL)
 

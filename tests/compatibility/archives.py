@@ -4,6 +4,7 @@ early-format-1  written by commit 54fb413d; see scripts/generate/release_data.py
 format-1        the same for commit 156cbd9c, which is release 0.3.0
 format-2        the same for commit 618bac5d; commit 8635ec50, which is release 0.4.0, writes the
                 same format
+format-3        the same for release 0.5.0
 0.3.0           one small node with its report; see test_old_node.py
 development     still earlier commits, and removed add-ons; see test_unsupported.py
 """
@@ -24,6 +25,7 @@ HASHES = {
     "early-format-1": "ae4adfe467a346230fa13a3d109c4b1a4b06767f3392043fe773f8ddf0968fd5",
     "format-1": "fdcfcca91926ee84d6a51aa3c53cab1871e076acef91288601c4950463d977dc",
     "format-2": "43675cdf068a73217415938743bc8419b89d73842df835cecd8b2995117a916a",
+    "format-3": "dc2fa420ccfd386cf0c618fd347cf107b4f7826ea18e07a35e0fd4df89507756",
 }
 #: The wall clock while an archive is written.
 WRITTEN = datetime(2026, 1, 1, tzinfo=UTC)
