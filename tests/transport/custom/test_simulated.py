@@ -68,6 +68,7 @@ def test_one_seed_in_ten_has_a_custom_transport() -> None:
     assert 70 < sum(draw_run_config(seed).custom_transport for seed in range(1000)) < 130
 
 
+@pytest.mark.timeout(240)  # two whole fault runs, like two of the recorded seeds
 def test_a_run_with_snapshots_is_repeatable() -> None:
     first, second = (network_run.run_seed(0, seconds=15) for _ in range(2))
     assert first.digest == second.digest
