@@ -9,7 +9,7 @@ from pathlib import Path
 from examples.support.children import TOP
 
 README = TOP / "README.md"
-MANUAL_PAGE = TOP / "docs/explanation/performance.md"
+MANUAL_PAGE = TOP / "docs/reference/performance.md"
 IMAGES = TOP / "docs/images"
 
 _BLOCK = re.compile(r"(<!-- benchmark: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)

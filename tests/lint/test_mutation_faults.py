@@ -10,7 +10,7 @@ import re
 from scripts.mutation.table import ROOT, load, locate
 from tests.robustness.simulation.kinds import KINDS
 
-PAGE = "docs/explanation/guarantees.md"
+PAGE = "docs/reference/guarantees.md"
 
 
 def promises() -> list[str]:

@@ -1,7 +1,7 @@
 """The maximum memory that each attack may use on a node.
 
 The limits are calculated from the data that the attack sends and from the settings, not measured.
-docs/reference/limits.md explains the settings.
+docs/reference/performance.md explains the settings.
 """
 
 from __future__ import annotations
