@@ -13,7 +13,8 @@ Invariants:
 - The random values of an entry depend only on the seed and on the entry's index. They do not depend
   on how many values an earlier entry has taken.
 - A value reveals neither the seed nor another value.
-- The derivation never changes, because a replay of a stored log must give the same values.
+- The derivation never changes, because a replay of a stored log must give the same values. It is
+  SHAKE-256 of the seed and `_POSITION`.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 
 
 ROOT = DOCS.parent
+PAGE = DOCS / "internals/decisions.md"
 FOLDERS = ("benchmarks", "deploy", "docs", "examples", "protos", "raftify", "scripts", "tests")
 SUFFIXES = {".md", ".proto", ".py", ".sh", ".toml"}
 #: A line break with its indentation, and with the sign of a comment that continues.
@@ -27,9 +28,7 @@ def cited_titles(text: str) -> list[str]:
 
 
 def existing_titles() -> list[str]:
-    pages = [page for page in (DOCS / "internals/decisions").iterdir() if page.name != "README.md"]
-    text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
-    return re.findall(r"(?m)^## (.*)", text)
+    return re.findall(r"(?m)^### (.*)", PAGE.read_text(encoding="utf-8"))
 
 
 def texts() -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Regression tests that need gRPC, LMDB and real threads. See the page known-bugs.md."""
+"""Regression tests that need gRPC, LMDB and real threads. See tests/known-bugs.md."""
 
 from __future__ import annotations
 

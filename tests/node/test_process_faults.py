@@ -1,6 +1,6 @@
 """Tests that need real processes: SIGSTOP, full file systems, and the memory for large snapshots.
 
-Numbers of bugs are rows of docs/internals/known-bugs.md.
+Numbers of bugs are rows of tests/known-bugs.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A node can stop at any time: `run` returns, pending calls fail, and all resources are released.
 
-This is row 64 of docs/internals/known-bugs.md.
+This is row 64 of tests/known-bugs.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Slow state machines, frequent snapshots, overload, isolated leaders and partial connectivity.
 
-Runs in virtual time. Numbers of bugs are rows of docs/internals/known-bugs.md.
+Runs in virtual time. Numbers of bugs are rows of tests/known-bugs.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Stalled, full and failing disks, in virtual time.
 
-Numbers of bugs are rows of docs/internals/known-bugs.md.
+Numbers of bugs are rows of tests/known-bugs.md.
 """
 
 from __future__ import annotations

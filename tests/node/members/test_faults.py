@@ -1,6 +1,6 @@
 """Membership changes under faults: interrupted joins, removals of isolated nodes, new addresses.
 
-Numbers of bugs are rows of docs/internals/known-bugs.md. Runs in virtual time.
+Numbers of bugs are rows of tests/known-bugs.md. Runs in virtual time.
 """
 
 from __future__ import annotations

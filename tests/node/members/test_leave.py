@@ -1,6 +1,6 @@
 """Nodes leave the cluster. The remaining nodes can elect a leader, and no entry is lost.
 
-Numbers of bugs are rows of docs/internals/known-bugs.md. Runs in virtual time.
+Numbers of bugs are rows of tests/known-bugs.md. Runs in virtual time.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.slow
 
 
 ROOT = Path(__file__).resolve().parents[2]
-TEXT = (ROOT / "docs/internals/known-bugs.md").read_text()
+TEXT = (ROOT / "tests/known-bugs.md").read_text()
 
 
 def test_all_listed_tests_exist() -> None:
