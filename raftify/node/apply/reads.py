@@ -552,7 +552,7 @@ def _deliver_while(
 class _CoroutineQueries:
     """Answers queries with a `query` that is a coroutine function.
 
-    A task for each query would make a local read about 40 % more expensive. So one task runs the
+    A task for each query would make a local read much more expensive. So one task runs the
     queries in sequence, and it first schedules a callback. The event loop runs the callback only
     when the task waits or has ended. The callback starts another such task if queries remain. So a
     batch needs one task if no query waits, and one task for each query if all of them wait.

@@ -18,8 +18,8 @@ From format 3 on, such a message can be a run (`core/runs.py`). Its further entr
 For example, the sizes 70, 0, 0 and 30 describe a run of three entries, and a single entry.
 
 A transaction creates one block, or several if its entries are large. One record for each entry
-would be 50 times slower while the event loop is busy (measured: 100 us instead of 2 us per entry).
-The reason is that py-lmdb releases the GIL in every call, and must wait to get it back.
+would be far slower while the event loop is busy, because py-lmdb releases the GIL in every call,
+and must wait to get it back.
 
 `meta` contains everything else. Each value is the crc32 of key and data (4 bytes), then the data:
 
