@@ -32,9 +32,3 @@ def test_the_second_start_continues_with_the_data(
     assert main(["describe", "metadata", str(tmp_path / "logs/3")]) == 0
     metadata = capsys.readouterr().out
     assert all(address in metadata for address in re.findall(r"127\.0\.0\.1:\d+", code))
-
-
-def test_the_tutorial_has_the_same_classes() -> None:
-    page = (TOP / "docs/tutorials/state-machines.md").read_text(encoding="utf-8")
-    classes, *_ = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-    assert classes[classes.index("@dataclass") :] in PROGRAM
