@@ -1,4 +1,4 @@
-"""Real processes start and stop as embedding.md, deployment.md and containers.md describe."""
+"""Real processes start and stop as nodes.md, deployment.md and monitoring.md describe."""
 
 from __future__ import annotations
 
@@ -10,12 +10,16 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
 from pathlib import Path
 
+import aiohttp
 import pytest
 
 from raftify.settings.config import Config
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
 from tests.docs.page_programs import save_first_snippet
+from tests.docs.pages.blocks import blocks_of, section_of
+from tests.docs.pages.reader import Reader, with_free_ports
+from tests.support.cli_process import Servers
 from tests.support.pages import DOCS
 from tests.support.ports import free_address, free_ports
 from tests.support.programs import program, read_until
@@ -23,6 +27,7 @@ from tests.support.programs import program, read_until
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 COUNTER = str(Path(__file__).with_name("counter_node.py"))
+DEPLOYMENT = DOCS / "operations/deployment.md"
 
 
 async def run_cli(*arguments: str) -> None:
@@ -140,7 +145,8 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
 @pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
     """With two addresses, the node waits for the other one."""
-    save_first_snippet(DOCS / "programs/embedding.md", tmp_path / "server.py")
+    save_first_snippet(DOCS / "guide/nodes.md", tmp_path / "server.py")
+    shutil.copy(DOCS.parent / "examples/shop.py", tmp_path)
     cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
     arguments = "server.py", "data", cluster[0], ",".join(cluster)
     async with program(*arguments, cwd=tmp_path) as node, asyncio.timeout(60):
@@ -155,11 +161,12 @@ async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signa
 def guide_node(
     directory: Path, addresses: dict[str, str], name: str, *, listen_address: str = ""
 ) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
-    """Run the `node.py` of containers.md as the member `name`. `addresses` has all members."""
+    """Run the `node.py` of deployment.md as the member `name`. `addresses` has all members."""
     folder = directory / name
     folder.mkdir(exist_ok=True)
     shutil.copy(DOCS.parent / "examples/memstore/store.py", folder)
-    save_first_snippet(DOCS / "operations/containers.md", folder / "node.py")
+    (block,) = blocks_of(section_of(DEPLOYMENT, "Run your own program"))
+    (folder / "node.py").write_text(block.text, encoding="utf-8")
     return program(
         "node.py",
         cwd=folder,
@@ -217,3 +224,38 @@ async def test_an_old_member_that_runs_the_program_of_the_guide_stays_stopped(
     await run_cli("set-aside", str(tmp_path / "lost/data"))
     async with node("survivor"), node("lost"):
         await run_cli("status", cluster, "--wait", "30", "--voters", "2")
+
+
+async def test_a_node_restarts_only_if_the_others_are_a_majority(tmp_path: Path) -> None:
+    section = section_of(DEPLOYMENT, "Runbook: Restart one node at a time")
+    (commands,) = re.findall(r"(?s)```sh\n(.*?)```", section)
+    async with Servers(tmp_path) as servers, Reader(tmp_path) as reader:
+        for number, address in enumerate(servers.addresses, 1):
+            await servers.spawn(address, f"--name=node{number}")
+        await reader.run(f"export RAFTIFY_ADDRESS={','.join(servers.addresses)}")
+        await reader.run('ssh() { echo "ssh $*"; }; raftify-cli status --wait 60 --voters 3')
+        code, output, errors = await reader.run(commands)
+        assert code == 0, errors
+        assert "ssh node1 systemctl restart raftify\n" in output
+
+        third = servers.nodes[servers.addresses[2]]
+        third.terminate()
+        await third.wait()
+        code, output, errors = await reader.run(commands)
+        assert code == 1
+        assert "it is not known to be safe" in errors
+        assert "ssh" not in output
+
+
+async def test_the_console_of_the_guide_shows_the_node_of_the_guide(tmp_path: Path) -> None:
+    page = DOCS / "operations/monitoring.md"
+    text = with_free_ports(page.read_text(encoding="utf-8"))
+    (url,) = re.findall(r"Open `(http://\S+)` in a browser", text)
+    async with Reader(tmp_path) as reader, aiohttp.ClientSession() as http, asyncio.timeout(60):
+        for block in blocks_of(text.partition(url)[0]):
+            await reader.use(page, block)
+        await reader.run(f"until curl --silent --fail {url}; do sleep 0.1; done")
+        async with http.ws_connect(f"{url}live") as live:
+            while not (status := (await live.receive_json())["status"])["healthy"]:
+                pass
+    assert [member["name"] for member in status["members"]] == ["alpha"]

@@ -17,6 +17,7 @@ from raftify.errors import CertificateRejected, PermissionDenied, RaftifyError
 from raftify.transport import authorization as recheck
 from raftify.transport.connection import trust
 from raftify.transport.rpcs import RPCS
+from tests.docs.pages.blocks import section_of
 from tests.support.local_cluster import make_config
 from tests.support.machines import Tally
 from tests.support.pages import DOCS
@@ -33,7 +34,7 @@ def certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(trust, "_RELOAD_INTERVAL", 0)
     monkeypatch.setattr(recheck, "_INTERVAL", 0.05)
-    guide = GUIDE.read_text(encoding="utf-8").partition("## Certificates for each machine")[2]
+    guide = section_of(GUIDE, "Certificates for each machine")
     for command in re.findall(r"(?m)^\$ raftify-cli (certs (?:init|issue).*)", guide):
         assert main(command.split()) == EXIT_OK
 

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from examples.support.children import TOP
 from raftify import SqliteStateMachine, create_client
-from tests.docs.pages.blocks import blocks_of
 from tests.support.cli_process import CliProcess, Servers
-from tests.support.pages import DOCS
 
 pytestmark = pytest.mark.slow
 
 
+PROGRAM = (TOP / "deploy/systemd/shrink.py").read_bytes()
 LARGE = 2_000_000
 FILL = f"""
 WITH RECURSIVE n(i) AS (SELECT 1 UNION SELECT i + 1 FROM n LIMIT 900)
@@ -38,12 +38,11 @@ class Rows(SqliteStateMachine):
 
 
 async def shrink(database: Path) -> tuple[int, str]:
-    [program] = blocks_of((DOCS / "runbooks/shrink-a-database.md").read_text())
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-", database, stdin=pipe, stdout=pipe, stderr=pipe
     )
-    _, errors = await process.communicate(program.text.encode())
+    _, errors = await process.communicate(PROGRAM)
     return await process.wait(), errors.decode()
 
 

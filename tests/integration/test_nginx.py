@@ -16,6 +16,7 @@ from raftify import create_client
 from raftify.api.client.client import InternalClient
 from raftify.transport import connect
 from raftify.transport.interface import RemoteNode
+from tests.docs.pages.blocks import section_of
 from tests.support.cli_process import CliProcess, Servers
 from tests.support.pages import DOCS
 from tests.support.ports import free_address
@@ -30,8 +31,8 @@ pytestmark = [
 
 def configuration(address: str, members: list[str]) -> str:
     """Return nginx.conf, with the block of the page."""
-    page = (DOCS / "operations/deployment.md").read_text(encoding="utf-8")
-    (text,) = re.findall(r"(?s)```nginx\n(.*?)```", page)
+    section = section_of(DOCS / "operations/deployment.md", "Connect through a proxy")
+    (text,) = re.findall(r"(?s)```nginx\n(.*?)```", section)
     text = text.replace("listen 7171", f"listen {address}")
     for number, member in enumerate(members, 1):
         text = text.replace(f"node{number}:7171", member)

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from examples.support.children import TOP
-from tests.docs.pages.blocks import Block, blocks_of
+from tests.docs.pages.blocks import Block, blocks_of, without_runbooks
 from tests.support.pages import is_shown
 from tests.support.ports import free_ports
 from tests.support.programs import program, without_fork_notices
@@ -72,9 +72,9 @@ class Reader(AsyncExitStack):
         self._python: Process | None = None
 
     async def follow(self, page: Path) -> None:
-        """Use all blocks of the page in their order."""
+        """Use the blocks of the page in their order, except those of its runbooks."""
         text = await asyncio.to_thread(page.read_text, encoding="utf-8")
-        for block in blocks_of(with_free_ports(text)):
+        for block in blocks_of(with_free_ports(without_runbooks(text))):
             await self.use(page, block)
 
     async def use(self, page: Path, block: Block) -> None:

@@ -13,15 +13,11 @@ from tests.support.pages import DOCS
 pytestmark = pytest.mark.slow
 
 
-#: Only the test of the runbooks has their machines.
-RUNBOOKS = [page for page in PAGES if page.parent == DOCS / "runbooks"]
-
-
 def name_of(page: Path) -> str:
     return str(page.relative_to(DOCS))
 
 
-WITH_BLOCKS = [page for page in PAGES if has_blocks(page) and page not in RUNBOOKS]
+WITH_BLOCKS = [page for page in PAGES if has_blocks(page)]
 
 
 @pytest.mark.real
@@ -48,4 +44,14 @@ async def test_a_wrong_page_fails(text: str, problem: str, tmp_path: Path) -> No
     (page := tmp_path / "page.md").write_text(text, encoding="utf-8")
     async with Reader(tmp_path) as reader:
         with pytest.raises((AssertionError, pytest.fail.Exception), match=problem):
+            await reader.follow(page)
+
+
+@pytest.mark.real
+async def test_a_reader_skips_only_the_runbooks(tmp_path: Path) -> None:
+    fails = "```console\n$ false\n```\n"
+    runbook = f"## Runbook: A\n```sh\n# a comment\n```\n{fails}### Its part\n{fails}"
+    (page := tmp_path / "page.md").write_text(f"{runbook}## B\n{fails}", encoding="utf-8")
+    async with Reader(tmp_path) as reader:
+        with pytest.raises(AssertionError, match=r"page\.md:14: `false`"):
             await reader.follow(page)

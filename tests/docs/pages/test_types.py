@@ -51,6 +51,7 @@ async def test_programs_and_documented_code_have_correct_types(tmp_path: Path) -
     """One run of mypy checks all files, because most of its time is spent on raftify itself."""
     folder = Path(__file__).parent
     files = [folder.parent / "user_program.py", folder / "typed_calls.py"]
+    files.append(TOP / "deploy/systemd/shrink.py")
     for page in (TOP / "README.md", *PAGES):
         files.append(tmp_path / re.sub(r"\W", "_", str(page.relative_to(TOP))))
         write_package(files[-1], page)

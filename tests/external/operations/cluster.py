@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 import raftify
+from tests.docs.pages.blocks import section_of
 from tests.external.operations.machines import DEPLOY, KEY_SET_FILE, ROOT, STORE_FILE, Site
 from tests.external.operations.runbooks import DEPLOYMENT, check_output, runbook_named
 
@@ -30,8 +31,9 @@ _NEW_DISK = "mount -t tmpfs -o size=200m disk /var/lib/raftify"
 _STATE = "ls -i /var/lib/raftify; cat /etc/raftify/*.env; ls -L /proc/$(cat /etc/*.pid)/exe"
 #: On a busy machine, a cluster can have an election or a slow member at any time. So it waits.
 STATUS = "raftify-cli status --timeout 10 --wait 60"
-_GUIDE = DEPLOYMENT.read_text()
-(_APP,) = re.findall(r"(?s)```toml\n(.*?)```", _GUIDE)
+_PREPARATION = section_of(DEPLOYMENT, "Prepare your own machine")
+_CREATION = section_of(DEPLOYMENT, "Runbook: Create the cluster")
+(_APP,) = re.findall(r"(?s)```toml\n(.*?)```", _PREPARATION)
 
 
 def exports(name: str, variables: Mapping[str, str]) -> str:
@@ -162,7 +164,7 @@ class Cluster:
         """Prepare the operator's folder. `settings` is the text of settings.env."""
         self.build_wheel("install")
         shutil.copytree(DEPLOY / "systemd", self.home, dirs_exist_ok=True)
-        self.shell("\n".join(re.findall(r"(?m)^(?:raftify-cli secret|touch) .*", _GUIDE)))
+        self.shell("\n".join(re.findall(r"(?m)^(?:raftify-cli secret|touch) .*", _PREPARATION)))
         (self.home / "settings.env").write_text(settings)
         self.follow("certificate", slice(1))
 
@@ -176,7 +178,7 @@ class Cluster:
 
     def create(self) -> None:
         """Create the cluster on the installed machines."""
-        shown = re.findall(r"(?m)^healthy: .*", _GUIDE)[0]
+        shown = re.findall(r"(?m)^healthy: .*", _CREATION)[0]
         check_output(self.follow("create"), f"...{re.sub('[0-9]', '...', shown)}...")
 
     def check_installation(self, node: str) -> None:

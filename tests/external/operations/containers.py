@@ -27,7 +27,7 @@ from tests.external.operations.machines import (
 COMPOSE, KUBERNETES = DEPLOY / "container/compose.yaml", DEPLOY / "kubernetes/raftify.yaml"
 _CONTAINERFILE = (DEPLOY / "container/Containerfile").read_text().replace("\\\n", "")
 INSTRUCTIONS = re.findall(r"(?m)^([A-Z]+) (.*)", _CONTAINERFILE)
-GUIDE = (ROOT / "docs/operations/containers.md").read_text()
+GUIDE = (ROOT / "docs/operations/deployment.md").read_text()
 IMAGE = dict(INSTRUCTIONS)
 IMAGE_VARIABLES = dict(text.split("=", 1) for name, text in INSTRUCTIONS if name == "ENV")
 STOP = signal.Signals[IMAGE["STOPSIGNAL"]]
@@ -95,7 +95,7 @@ class Image:
 
     def _copy_modules(self, folder: Path) -> None:
         folder.mkdir()
-        (program,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE)
+        (program,) = re.findall(r"(?s)```python\n(# node.py\n.*?)```", GUIDE)
         (folder / "node.py").write_text(program)
         if self._has_key_set:
             shutil.copy(KEY_SET_FILE, folder)

@@ -14,6 +14,9 @@ from tests.external.operations.machines import ROOT
 
 _DESCRIBE = """pre => ({
     language: pre.closest("[class^=highlight-]").classList[0].replace("highlight-", ""),
+    headings: [...document.querySelectorAll("article section")]
+        .filter(section => section.contains(pre))
+        .map(section => section.querySelector("h1, h2, h3, h4").firstChild.textContent),
     shown: pre.textContent,
     output: [...pre.querySelectorAll(".go")].map(line => line.textContent).join(""),
 })"""
@@ -21,9 +24,13 @@ _DESCRIBE = """pre => ({
 
 @dataclass(frozen=True)
 class CopiedBlock:
-    """A code block: all its text, the lines of its output, and what its button has copied."""
+    """A code block: all its text, the lines of its output, and what its button has copied.
+
+    `headings` has the titles of the sections around it, each up to its first markup.
+    """
 
     language: str
+    headings: list[str]
     shown: str
     output: str
     copied: str

@@ -1,4 +1,4 @@
-"""Reads the steps of the runbooks and of the installation from the built site.
+"""Reads the commands of the runbooks from the built site.
 
 An operator copies each step with the button of its block. So the tests run the text that this
 button puts into the clipboard, and not that of the Markdown file.
@@ -10,16 +10,22 @@ import asyncio
 import re
 from dataclasses import dataclass
 from functools import cache
-from pathlib import Path
 
+from tests.docs.pages.blocks import PAGES, RUNBOOK, runbooks_of
 from tests.external.operations.browser import open_page
 from tests.external.operations.machines import ROOT
 from tests.external.operations.manual import CopiedBlock, copy_blocks
 from tests.support.pages import is_shown
 from tests.support.programs import without_fork_notices
 
-RUNBOOKS = ROOT / "docs/runbooks"
-DEPLOYMENT = ROOT / "docs/operations/deployment.md"
+OPERATIONS = ROOT / "docs/operations"
+DEPLOYMENT = OPERATIONS / "deployment.md"
+#: The Markdown of each runbook, by the name of its page and its title.
+TEXTS = {
+    (page.name, title): text
+    for page in PAGES
+    for title, text in runbooks_of(page.read_text(encoding="utf-8")).items()
+}
 
 _STEP = re.compile(r"(?m)^(\./step ([\w-]+) (\d+) '[^']*')$")
 _EXPORT = re.compile(r'(?m)^export (\w+)="(.*?)"')
@@ -45,17 +51,22 @@ class Runbook:
 
 
 @cache
-def _shell_blocks() -> dict[Path, list[CopiedBlock]]:
-    """Return the blocks with commands, by page."""
+def _shell_blocks() -> dict[tuple[str, str], list[CopiedBlock]]:
+    """Return the blocks with commands, with the keys of `TEXTS`."""
 
-    async def copy() -> dict[Path, list[CopiedBlock]]:
+    async def copy() -> dict[str, list[CopiedBlock]]:
         async with open_page() as page:
-            sources = (*RUNBOOKS.glob("*.md"), DEPLOYMENT)
-            return {source: await copy_blocks(page, source) for source in sources}
+            names = {name for name, _ in TEXTS}
+            return {name: await copy_blocks(page, OPERATIONS / name) for name in names}
 
+    pages = asyncio.run(copy())
     return {
-        source: [block for block in blocks if block.language in ("sh", "console")]
-        for source, blocks in asyncio.run(copy()).items()
+        (name, title): [
+            block
+            for block in pages[name]
+            if block.language in ("sh", "console") and RUNBOOK + title in block.headings
+        ]
+        for name, title in TEXTS
     }
 
 
@@ -79,14 +90,14 @@ def runbook_named(name: str) -> Runbook:
     return all_runbooks()[name]
 
 
-def has_steps(page: Path) -> bool:
-    """Return True if a command of the page uses `step`."""
-    return any(_STEP.search(block.copied) for block in _shell_blocks()[page])
+def has_steps(page: str, title: str) -> bool:
+    """Return True if a command of the runbook uses `step`."""
+    return any(_STEP.search(block.copied) for block in _shell_blocks()[page, title])
 
 
-def plain_commands(page: Path, language: str = "console") -> list[tuple[str, str]]:
-    """Return each command of a page that does not use `step`, with its shown output."""
-    sessions = (block for block in _shell_blocks()[page] if block.language == language)
+def plain_commands(page: str, title: str, language: str = "console") -> list[tuple[str, str]]:
+    """Return each command of a runbook that does not use `step`, with its shown output."""
+    sessions = (block for block in _shell_blocks()[page, title] if block.language == language)
     return [(block.copied, block.output) for block in sessions if "./step" not in block.copied]
 
 

@@ -19,7 +19,7 @@ import pytest
 
 from tests.external.operations.cluster import STATUS, Cluster
 from tests.external.operations.machines import Site, wait_until
-from tests.external.operations.runbooks import RUNBOOKS, check_output, plain_commands
+from tests.external.operations.runbooks import check_output, plain_commands
 
 pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.timeout(400)]
 
@@ -77,10 +77,22 @@ def run(cluster: Cluster, commands: Iterable[tuple[str, str]], variables: str = 
     return outputs
 
 
+def test_restart_one_node_at_a_time(cluster: Cluster) -> None:
+    ((restart, _),) = plain_commands("deployment.md", "Restart one node at a time", "sh")
+    before = cluster.voters(3)
+    with cluster.writing():
+        for node in cluster.nodes:
+            process = f"ssh {node} cat /etc/raftify.pid"
+            earlier = cluster.shell(process)
+            assert "healthy: " in cluster.shell(restart.replace("node1", node))
+            assert cluster.shell(process) != earlier
+    assert cluster.voters(3) == before
+
+
 @pytest.mark.parametrize("old_members", ["running", "replaced"])
 @pytest.mark.parametrize("choice", ["new", "old"])
 def test_choose_a_cluster(cluster: Cluster, choice: str, old_members: str) -> None:
-    (names, _), *commands = plain_commands(RUNBOOKS / "choose-a-cluster.md")
+    (names, _), *commands = plain_commands("recovery.md", "Choose between two clusters")
     before, written = cluster.voters(3), {"new": uuid4().hex, "old": uuid4().hex}
     shared = keys(cluster)
     cluster.shell(STATUS)
@@ -117,7 +129,7 @@ def test_choose_a_cluster(cluster: Cluster, choice: str, old_members: str) -> No
 
 
 def test_contradicting_logs(cluster: Cluster) -> None:
-    commands = plain_commands(RUNBOOKS / "contradicting-logs.md")
+    commands = plain_commands("recovery.md", "Repair contradicting logs")
     saving, (first, _), joining = commands[:3], commands[3], commands[4:]
     before, shared = cluster.voters(3), keys(cluster)
     lost = "lost" * 50  # longer than a line of a table
@@ -151,7 +163,7 @@ def test_contradicting_logs(cluster: Cluster) -> None:
 
 
 def test_set_the_time_back(cluster: Cluster) -> None:
-    ((command, shown),) = plain_commands(RUNBOOKS / "set-the-time-back.md")
+    ((command, shown),) = plain_commands("troubleshooting.md", "Set the time back")
     warning = "ahead of most wall clocks"
     cluster.shell("for h in $NODES; do ssh $h touch /etc/ahead; done")
     wait_until(lambda: write(cluster, "ahead") > time.time() + 3500, "the time follows the clocks")
@@ -170,11 +182,8 @@ def test_set_the_time_back(cluster: Cluster) -> None:
 
 
 def test_shrink_a_database(cluster: Cluster) -> None:
-    commands = plain_commands(RUNBOOKS / "shrink-a-database.md", "sh")
+    commands = plain_commands("troubleshooting.md", "Shrink an SQLite database", "sh")
     backup, shrink, start, snapshots = (command for command, _ in commands)
-    page = (RUNBOOKS / "shrink-a-database.md").read_text()
-    (program,) = re.findall(r"(?s)```python\n(.*?)```", page)
-    (cluster.home / "shrink.py").write_text(program)
     before, large = cluster.voters(3), 2_000_000
 
     def snapshot_sizes() -> list[int]:
