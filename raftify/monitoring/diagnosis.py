@@ -7,7 +7,7 @@
   each node reports about itself to those that only a comparison of the reports shows. For example,
   a member has no contact with the leader, is behind, or has another version of a library.
 - `with_causes` reduces the symptoms to one problem for each fault. One fault has many symptoms, and
-  an operator who reads all of them looks in the wrong place.
+  an operator who reads all of them looks in the wrong place. The first start is such a cause, too.
 - `ProblemStarts` gives each problem its age.
 
 The metrics of a single node use two of the same rules: `own_problems` and `unfinished_change`.
@@ -15,8 +15,9 @@ The metrics of a single node use two of the same rules: `own_problems` and `unfi
 Invariants:
 
 - The cluster is healthy if all problems are warnings.
-- A problem keeps its start time from one status to the next, so its age grows. But the warning of a
-  past fault, such as a failed entry, gets the time of each new occurrence.
+- A problem keeps its start time from one status to the next, so its age grows. A change of the
+  leader does not reset it. But the warning of a past fault, such as a failed entry, gets the time
+  of each new occurrence.
 - Texts from nodes are not trusted. The status has them only as printable lines of a limited length.
 """
 
@@ -74,6 +75,12 @@ _DELAYS_MESSAGES: Final = (ProblemKind.EVENT_LOOP, ProblemKind.NETWORK)
 _LAGGING: Final = (ProblemKind.BEHIND, ProblemKind.NO_CONTACT)
 #: The problems of a member that may be down. Its links then need no further line.
 _ABSENT: Final = (ProblemKind.NO_ANSWER, ProblemKind.NO_LEADER, ProblemKind.NOT_RUNNING)
+#: The symptoms of new nodes that are creating a cluster.
+_OF_START: Final = (*_ABSENT, ProblemKind.NO_CONTACT, ProblemKind.JOINING)
+#: The kinds and names of the warnings about the whole cluster that only its leader reports.
+_OF_LEADER: Final = ((ProblemKind.MIXED_RELEASES, ""), (ProblemKind.CLOCK, "cluster"))
+#: These problems are found only while the cluster has a leader.
+_NEED_LEADER: Final = (ProblemKind.VOTERS, ProblemKind.BEHIND, ProblemKind.LINK)
 #: The whole cluster is slow if its best event loop, disk or link needs more than these seconds.
 _SLOW: Final = 0.25
 _CERTIFICATE_WARNING_DAYS: Final = 14
@@ -104,7 +111,10 @@ def derive_status(
     links = find_links(reports)
     found = find_symptoms(observed, members, links, now, expected_voters)
     problems = with_causes([*found], observed, links)
-    problems = (starts or ProblemStarts()).with_ages(problems, now)
+    if observed.is_starting():
+        problems = [_start(observed), *(each for each in problems if each.kind not in _OF_START)]
+    is_electing = leader is None or (leader.leader_seconds or 0) < _ELECTION_SECONDS
+    problems = (starts or ProblemStarts()).with_ages(problems, now, is_electing=is_electing)
     return ClusterStatus(
         healthy=all(problem.is_warning for problem in problems),
         cluster_id=short_line(observed.reported_cluster_id),
@@ -117,6 +127,12 @@ def derive_status(
         has_digest=all(report.has_digest for report in reports.values()),
         joins=[short_line(join.text) for join in find_joins(observed, now) if join.is_warning],
     )
+
+
+def _start(observed: Observations) -> Problem:
+    waiting = [each for each in observed.all_reports() if each.waiting_for]
+    reason = f". {waiting[0].address} waits for {waiting[0].waiting_for}" if waiting else ""
+    return Problem(ProblemKind.STARTING, f"the nodes run for the first time{reason}")
 
 
 def _member(observed: Observations, node_id: int, peer: Peer) -> MemberStatus:
@@ -135,6 +151,7 @@ def _member(observed: Observations, node_id: int, peer: Peer) -> MemberStatus:
                 row.role = "leader"
         elif observed.is_emptied(node_id):
             row.error = "a new node is there"
+            row.role = "starting" if observed.is_starting() else row.role
         else:
             row.error = "a node of another cluster is there"
         return row
@@ -181,16 +198,22 @@ class ProblemStarts:
         #: attribute is None before the first status.
         self._starts: dict[tuple[str, str, int | None], float | None] | None = None
 
-    def with_ages(self, problems: list[Problem], now: float) -> list[Problem]:
+    def with_ages(self, problems: list[Problem], now: float, *, is_electing: bool) -> list[Problem]:
         """Return the problems with the time since their start, and with printable texts and names.
 
         A problem without a known age began now, if the previous status did not have it.
+
+        Args:
+            is_electing: the leader is missing or new. A problem that is found only with a leader
+                can then be missing, although it lasts. So its start is kept.
         """
         earlier = self._starts
-        self._starts = {}
+        kept = earlier.items() if earlier and is_electing else ()
+        self._starts = {k: at for k, at in kept if k[0] in _NEED_LEADER or k[:2] in _OF_LEADER}
         aged = []
         for problem in problems:
-            key = problem.kind, problem.name, problem.node_id
+            subject = problem.kind, problem.name
+            key = *subject, None if subject in _OF_LEADER else problem.node_id
             start = None if earlier is None else earlier.get(key)
             is_new = earlier is not None and key not in earlier
             if problem.seconds is not None:
@@ -234,7 +257,7 @@ def find_symptoms(
         for problem in own_problems(report, observed.label(report.node_id)):
             # Other lines describe these two faults, from the reports of all members.
             if problem.kind not in (ProblemKind.LEADER, ProblemKind.SILENT_MEMBER):
-                yield problem
+                yield _with_known_age(problem, report)
     yield from _link_problems(observed, reports, links)
     yield from _mixed_libraries(observed, reports)
     if observed.security() == "insecure":
@@ -250,6 +273,13 @@ def find_symptoms(
         yield from _voter_problems(observed, expected_voters)
         yield from _lag_problems(observed, leader)
     yield from seed_problems(observed, members)
+
+
+def _with_known_age(problem: Problem, report: NodeReport) -> Problem:
+    """Remove an age that began with the leadership. Only a leader measures the cluster's time."""
+    is_of_time = (problem.kind, problem.name) == (ProblemKind.CLOCK, "cluster")
+    is_inherited = (report.leader_seconds or 0) < (problem.seconds or 0) + _ELECTION_SECONDS
+    return replace(problem, seconds=None) if is_of_time and is_inherited else problem
 
 
 def own_problems(report: NodeReport, node: str) -> Iterator[Problem]:

@@ -16,6 +16,9 @@ second poll, so `is_complete` tells the poller when the first status is reliable
 A member *is behind* if it has not applied an entry that the leader had committed about a second
 ago.
 
+Two normal events look like an outage for a moment: the first start of a cluster (`is_starting`),
+and a transfer of the leadership (`is_changing_leader`). Both have a time limit.
+
 `find_links` compares the reports of both ends of each link. `ClusterStatus` is the result that
 `diagnosis.py` derives from all these facts.
 
@@ -32,6 +35,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations
+from math import inf
 from statistics import median_low
 from typing import Final
 
@@ -39,11 +43,14 @@ from raftify.core.types import Role
 from raftify.errors import PeerRejected, PeerUnreachable, PermissionDenied, RaftifyError
 from raftify.errors.text import short_line
 from raftify.settings.peers import Membership, Peer, label_of
+from raftify.storage.log_state import BOOTSTRAP_TERM
 from raftify.wire.report import NodeReport, Problem, ProblemKind
 
 #: A member has caught up if it has applied all entries that were committed this many seconds ago.
 #: A limit in entries would be too high for an idle cluster, or too low for a busy one.
 _MAX_LAG_SECONDS: Final = 1.0
+#: Seconds that suffice for new nodes to create a cluster.
+_START_SECONDS: Final = 10.0
 _MAX_EVENTS: Final = 50
 #: The values of `NodeReport.security`, the weakest first.
 _SECURITY: Final = ("insecure", "loopback", "signed", "secret", "tls")
@@ -79,6 +86,8 @@ class Observations:
     _commits: deque[tuple[float, int]] = field(default_factory=deque)
     #: The time and the text of each event, by its kind and its term or log index.
     _events: dict[tuple[str, int], tuple[float, str]] = field(default_factory=dict)
+    #: Since when the reports look like those of a transfer of the leadership; otherwise infinite.
+    _change_start: float = inf
 
     @property
     def membership(self) -> Membership:
@@ -116,6 +125,43 @@ class Observations:
                 self._use_report(each)
         else:
             self._use_report(address)
+        self._change_start = min(self._change_start, now) if self._looks_like_transfer() else inf
+
+    def _looks_like_transfer(self) -> bool:
+        """Return True if the members do not agree on a leader, although none of them has failed.
+
+        A failure shows as a member that does not answer, has restarted, or has had no message or no
+        leader for an election timeout.
+        """
+        reports = self.reports().values()
+        for each in reports:
+            contacts = (age for age in each.last_contact_seconds.values() if age is not None)
+            silence = max(min(contacts, default=inf), each.without_leader_seconds or 0)
+            if silence > each.election_timeout or not each.leader_changes:
+                return False
+        agree = self.leader() and len({(each.term, each.leader_id) for each in reports}) == 1
+        return not agree and len(reports) == len(self.membership.peers) > 1
+
+    def is_changing_leader(self, now: float) -> bool:
+        """Return True during a transfer of the leadership, unless it takes too long.
+
+        The reports are of different moments, so they contradict each other until the next poll.
+        """
+        return 0 <= now - self._change_start < 2 * self._max_lag()
+
+    def is_starting(self) -> bool:
+        """Return True while nodes that have just started create a cluster.
+
+        A new node beside a silent address can be a lost disk. So if no member is known, all
+        addresses must answer.
+        """
+        reports = self.all_reports()
+        return (
+            bool(self.reports() or not (self._newest or self.all_errors()))
+            and all(self.has_wanted_id(each) and _is_young(each) for each in reports)
+            and any(not each.leader_id for each in reports)
+            and any((each.without_leader_seconds or 0) < _START_SECONDS for each in reports)
+        )
 
     def is_refused(self) -> bool:
         """Return True if each seed rejects the caller, or has another `cluster_id`.
@@ -262,7 +308,7 @@ class Observations:
         reports, peers = self.reports(), self.membership.peers
         # Wait for all seeds: the slowest can belong to another cluster.
         needed = {*self.seeds, *(peer.address for i, peer in peers.items() if i not in reports)}
-        if not needed <= self._results.keys():
+        if not needed <= self._results.keys() or self.is_changing_leader(now):
             return False
         # A short freeze of this machine or of the members ends all calls at once. So a member
         # counts as not answering only after its second failed call.
@@ -313,6 +359,14 @@ class Observations:
     def label(self, node_id: int) -> str:
         """Return the machine name and the id of a member, for messages."""
         return label_of(self.membership, node_id)
+
+
+def _is_young(report: NodeReport) -> bool:
+    """Return True if a node has no entry of any leader, or has just got the first leader."""
+    if not report.leader_id:
+        return report.last_term in (0, BOOTSTRAP_TERM)
+    is_recent = all(event.seconds < _START_SECONDS for event in report.events)
+    return report.term == BOOTSTRAP_TERM + 1 and is_recent
 
 
 def _same_cluster(one: NodeReport, other: NodeReport) -> bool:
@@ -429,8 +483,8 @@ class ClusterStatus:
     The names of the fields are the keys in the JSON of `status`, so scripts depend on them.
 
     `has_leader` is True if the leader answers, or if a member that answers receives its messages.
-    It is False if so many voters have no leader that the rest is no majority, also during an
-    election. Otherwise it is None: unknown. `leader_id` is 0 unless it is True.
+    It is False if so many voters have no leader that the rest is no majority, also during the
+    election after a failure. Otherwise it is None: unknown. `leader_id` is 0 unless it is True.
 
     `security` is the weakest `NodeReport.security` of the members that answer. `has_digest` is
     False if the state machine of one of them lacks `digest`, so that its state is not compared.

@@ -158,7 +158,7 @@ def test_a_majority_with_empty_disks_is_not_told_to_start() -> None:
     first = derive_status(observed, 0).problems[0]
     assert first.name == "majority"
     assert "Start" not in first.text
-    assert (TOP / first.text.split()[-1]).is_file()
+    assert (TOP / first.text.split()[-1].partition("#")[0]).is_file()
 
 
 @pytest.mark.parametrize("kind", ["disk", "state machine"])

@@ -12,7 +12,7 @@ const SECURITY = {
   secret: "Encrypted, with a secret.",
   tls: "Encrypted, with certificates.",
 };
-const SYMBOLS = { healthy: "✓", warning: "!", problem: "!", partial: "?", offline: "?", stopped: "‖" };
+const SYMBOLS = { healthy: "✓", starting: "…", warning: "!", problem: "!", partial: "?", offline: "?", stopped: "‖" };
 
 const $ = (id) => document.getElementById(id);
 const copyOf = (id) => $(id).content.firstElementChild.cloneNode(true);
@@ -98,6 +98,7 @@ function summaryOf({ healthy, has_leader, leader_id, members, problems, joins })
     const detail = `${leader} (node ${leader_id}) is the leader, and all ${joins.length ? "voters" : "members"} have caught up.`;
     return problems.length ? ["warning", `Healthy, with ${counted(problems.length, "warning")}`, detail] : ["healthy", "Healthy", detail];
   }
+  if (problems[0].kind === "starting") return ["starting", "Starting"];
   if (members.every(({ error }) => error !== null)) return ["problem", "No member answers"];
   if (problems.some(({ kind, name }) => kind === "no leader" && name === "majority")) return ["problem", "No majority"];
   if (!has_leader) return ["problem", has_leader === null ? "No leader in reach" : "No leader"];
@@ -111,7 +112,7 @@ function showProblems({ status, time, time_labels }, isLive) {
   const rows = showList("problems", status.problems.map(({ kind, text, seconds, is_warning }, i) => ({
     kind,
     text,
-    level: is_warning ? "Warning" : "Problem",
+    level: kind === "starting" ? "Note" : is_warning ? "Warning" : "Problem",
     since: seconds === null ? "" : `${time_labels[i]} ${clock(time - seconds)}${isLive ? `, ${duration(seconds)} ago` : ""}`,
   })));
   rows.forEach((row, i) => row.classList.toggle("warning", status.problems[i].is_warning));
