@@ -17,6 +17,7 @@ from examples.support.program import (
     add_common_options,
     add_node_options,
     listen,
+    load_config,
     log_dir_of,
     run_program,
 )
@@ -24,6 +25,7 @@ from examples.support.web import announce, serving
 from raftify import Config, KeyValueStorage, Raft
 
 LOG_PREFIX = "./logs/kvstore-"
+DEFAULTS = {"cluster_id": "kvstore", "snapshot_entries": 10_000}
 
 
 def main() -> int:
@@ -31,11 +33,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m examples.kvstore", description=__doc__)
     add_node_options(parser, log_prefix=LOG_PREFIX)
     parser.add_argument(
-        "--cluster-id", default="kvstore", metavar="NAME",
-        help="nodes reject members of clusters with another name (default: %(default)s)",
+        "--cluster-id", metavar="NAME",
+        help="nodes reject members of clusters with another name (default: kvstore)",
     )  # fmt: skip
     parser.add_argument(
-        "--snapshot-entries", type=int, default=10_000, metavar="COUNT",
+        "--snapshot-entries", type=int, metavar="COUNT",
         help="create a snapshot after this number of log entries; 0 disables it",
     )  # fmt: skip
     add_common_options(parser)
@@ -63,15 +65,16 @@ async def run(arguments: argparse.Namespace) -> None:
 
 
 def create_config(arguments: argparse.Namespace) -> Config:
-    secret = Config.load().secret
-    return Config(
-        secret=secret,
-        # On loopback, the route /raft needs no more protection than the other routes.
-        insecure=not secret and arguments.http_addr.startswith(("127.", "localhost:")),
+    config = load_config(
+        DEFAULTS,
         tick_interval=arguments.tick,
         cluster_id=arguments.cluster_id,
         snapshot_entries=arguments.snapshot_entries,
     )
+    if config.tls is None and arguments.http_addr.startswith(("127.", "localhost:")):
+        # On loopback, the route /raft needs no more protection than the other routes.
+        return replace(config, insecure=True)
+    return config
 
 
 def create_node(

@@ -14,14 +14,15 @@ from examples.support.program import (
     add_node_options,
     add_raft_addr,
     listen,
+    load_config,
     raft_addr_of,
     run_program,
     start_node,
 )
 from examples.support.web import serve_http
-from raftify import Config
 
 LOG_PREFIX = "./logs/matchengine-"
+DEFAULTS = {"cluster_id": "matchengine", "snapshot_entries": 100_000}
 
 
 def main() -> int:
@@ -30,7 +31,7 @@ def main() -> int:
     add_node_options(parser, log_prefix=LOG_PREFIX)
     add_raft_addr(parser)
     parser.add_argument(
-        "--snapshot-entries", type=int, default=100_000, metavar="COUNT",
+        "--snapshot-entries", type=int, metavar="COUNT",
         help="create a snapshot after this number of log entries; 0 disables it",
     )  # fmt: skip
     add_common_options(parser)
@@ -39,11 +40,8 @@ def main() -> int:
 
 
 async def run(arguments: argparse.Namespace) -> None:
-    config = Config(
-        tls=Config.load().tls,
-        tick_interval=arguments.tick,
-        cluster_id="matchengine",
-        snapshot_entries=arguments.snapshot_entries,
+    config = load_config(
+        DEFAULTS, tick_interval=arguments.tick, snapshot_entries=arguments.snapshot_entries
     )
     with listen("--http-addr", arguments.http_addr) as listener:
         async with (

@@ -1,4 +1,8 @@
-"""Run a node of the key-value store."""
+"""Run a node of the key-value store.
+
+A node with an empty directory cannot tell a first start from a lost disk. So a start never creates
+a cluster. Only --create does that, and the program then exits.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,8 @@ import logging
 import signal
 import socket
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import replace
 
 from raftify import Config, LmdbStorage, Raft
 from raftify.errors import AddressInUse, ConfigError, JoinRejected, RaftifyError, StorageLocked
@@ -16,46 +21,58 @@ from raftify.errors import AddressInUse, ConfigError, JoinRejected, RaftifyError
 from .store import HashStore
 from .web import serve_http
 
-FIRST_NODE_ID = 1
 #: How long a node waits for the others, in seconds.
 START_SECONDS = 60.0
 
 
 async def run_node(options: argparse.Namespace, listener: socket.socket) -> None:
-    """Resume, join a cluster or create one. Then serve HTTP until the node stops."""
-    config = Config(tls=Config.load().tls, tick_interval=options.tick)
+    """Resume or join a cluster, and serve HTTP until the node stops. Or only create a cluster."""
+    config = Config.load()  # the variables RAFTIFY_*
+    if options.tick is not None:
+        config = replace(config, tick_interval=options.tick)
     log_dir = options.log_dir or "logs/" + options.raft_addr.replace(":", "-")
-    storage = LmdbStorage.create(log_dir, config)
+    if not options.peer_addr:
+        check_directory(log_dir, config, create=options.create)
 
-    ticket = None
-    identity = storage.identity()
-    voters = storage.membership().conf_state.voters
-    if identity is not None and identity.node_id in voters:
-        # A member needs no ticket, so it also starts while the node at --peer-addr is down.
-        node_id = identity.node_id
-    elif options.peer_addr:
-        ticket = await Raft.request_id(
-            options.raft_addr, options.peer_addr, config=config, timeout=START_SECONDS
-        )
-        node_id = ticket.reserved_id
-    else:
-        node_id = FIRST_NODE_ID
-
-    async with Raft.bootstrap(node_id, options.raft_addr, storage, HashStore(), config) as raft:
-        if ticket is not None:
-            await raft.join_cluster([ticket], timeout=START_SECONDS)
+    async with Raft.open(
+        HashStore(),
+        address=options.raft_addr,
+        cluster=options.peer_addr or options.raft_addr,
+        data_dir=log_dir,
+        create=options.create,
+        config=config,
+    ) as raft:
         await raft.ready(timeout=START_SECONDS)
-        # A secret also sets `tls`.
-        await serve_http(raft, listener, is_protected=config.tls is not None)
+        if options.create:
+            print(f"created a cluster in {log_dir}. Start the node without --create")
+        else:
+            # A secret also sets `tls`.
+            await serve_http(raft, listener, is_protected=config.tls is not None)
+
+
+def check_directory(log_dir: str, config: Config, *, create: bool) -> None:
+    """Raise ConfigError unless the directory is empty for --create, and has a cluster otherwise."""
+    with closing(LmdbStorage.create(log_dir, config)) as storage:
+        has_cluster = bool(storage.membership().conf_state.voters)
+    # A script that passes --create at each start would create a second cluster after a lost disk.
+    if create and has_cluster:
+        raise ConfigError(f"{log_dir} has a cluster already: remove --create")
+    if not create and not has_cluster:
+        raise ConfigError(
+            f"{log_dir} has no cluster. If the cluster exists, join it with --peer-addr. For a new "
+            "cluster, run this command once with --create"
+        )
 
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--raft-addr", required=True, help="host:port for nodes and clients")
-    parser.add_argument("--peer-addr", help="host:port of a member; omit it to create a cluster")
+    start = parser.add_mutually_exclusive_group()
+    start.add_argument("--peer-addr", help="host:port of one or more members, with commas")
+    start.add_argument("--create", action="store_true", help="create a new cluster, and exit")
     parser.add_argument("--web-server", required=True, help="host:port of the HTTP API")
     parser.add_argument("--log-dir", help="directory for the data (default: logs/HOST-PORT)")
-    parser.add_argument("--tick", type=float, default=0.1, help="seconds between two Raft ticks")
+    parser.add_argument("--tick", type=float, help="seconds between two Raft ticks")
     parser.add_argument("--verbose", action="store_true", help="log messages of level INFO")
     return parser.parse_args()
 

@@ -2,10 +2,9 @@
 # Tests a memstore cluster with curl: the leader is killed, a disk is lost, and a node leaves.
 source "$(dirname "$0")/../support/testing.sh"
 
-# start NODE [PEER]: without a peer, a new node creates a cluster
+# start NODE [OPTION...]
 start() {
-  run "$1" examples.memstore --raft-addr "${raft[$1]}" --web-server "${http[$1]}" \
-    ${2+--peer-addr "${raft[$2]}"}
+  run "$1" examples.memstore --raft-addr "${raft[$1]}" --web-server "${http[$1]}" "${@:2}"
 }
 leader_of() { call GET "$1" /leader | field leader_id; }
 responds() { call GET "$1" /peers; }
@@ -14,11 +13,13 @@ has() { [ "$(call GET "$1" "/store/$2")" = "$3" ]; }
 # has_peers NODE COUNT
 has_peers() { [ "$(call GET "$1" /peers | "$PYTHON" -c 'import json, sys; print(len(json.load(sys.stdin)))')" = "$2" ]; }
 
-step "Start the first node. Two further nodes join it"
+step "Create the cluster, and start its first node. Two further nodes join it"
+start 1 --create
+wait "${pid[1]}" || fail "--create exited with code $?"
 start 1
 await "node 1 responding" responds 1
 for n in 2 3; do
-  start "$n" 1
+  start "$n" --peer-addr "${raft[1]}"
   await "node $n responding" responds "$n"
 done
 for n in 1 2 3; do await "node $n having three peers" has_peers "$n" 3; done
@@ -46,11 +47,10 @@ start "$leader"
 await "node $leader responding" responds "$leader"
 await "node $leader having the last write" has "$leader" fruit pear
 
-step "Kill node $leader again and delete its data. Remove its id, and let it join again"
+step "Kill node $leader again and delete its data. It joins again with a new id"
 { kill -KILL "${pid[$leader]}" && wait "${pid[$leader]}" || true; } 2>/dev/null
 rm -r "$work/node-$leader"
-"$PYTHON" -m raftify.cli.main member remove "${raft[$survivor]}" -- "$leader"
-start "$leader" "$survivor"
+start "$leader" --peer-addr "${raft[$survivor]}"
 await "node $leader responding" responds "$leader"
 await "node $leader having the last write" has "$leader" fruit pear
 has_peers "$leader" 3 || fail "the lost node is still a member"

@@ -140,11 +140,11 @@ async def debug(request: web.Request) -> web.Response:
     )
 
 
-# The following routes also accept GET, because raftify for Rust uses that method.
+# The following routes change the cluster. They accept only POST, because browsers and proxies send
+# and repeat GET requests by themselves.
 
 
 @admin_routes.post("/leave")
-@admin_routes.get("/leave", allow_head=False)
 async def leave(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     await raft.leave()
@@ -152,13 +152,11 @@ async def leave(request: web.Request) -> web.Response:
 
 
 @admin_routes.post("/snapshot")
-@admin_routes.get("/snapshot", allow_head=False)
 async def create_snapshot(request: web.Request) -> web.Response:
     return web.json_response({"index": await request.app[RAFT].admin.make_snapshot()})
 
 
 @admin_routes.post("/transfer_leader/{id}")
-@admin_routes.get("/transfer_leader/{id}", allow_head=False)
 async def transfer_leader(request: web.Request) -> web.Response:
     text = request.match_info["id"]
     if not (text.isascii() and text.isdigit()):
@@ -169,7 +167,6 @@ async def transfer_leader(request: web.Request) -> web.Response:
 
 
 @admin_routes.post("/campaign")
-@admin_routes.get("/campaign", allow_head=False)
 async def campaign(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     node_id, conf = raft.get_id(), raft.metrics().membership.conf_state
@@ -184,7 +181,6 @@ async def campaign(request: web.Request) -> web.Response:
 
 
 @admin_routes.post("/demote/{term}/{leader_id}")
-@admin_routes.get("/demote/{term}/{leader_id}", allow_head=False)
 async def demote(request: web.Request) -> web.Response:
     """Give up leadership. Both numbers are ignored, because only an election may set them."""
     raft = request.app[RAFT]
@@ -193,7 +189,6 @@ async def demote(request: web.Request) -> web.Response:
 
 
 @admin_routes.post("/leave_joint")
-@admin_routes.get("/leave_joint", allow_head=False)
 async def leave_joint(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     index_before = raft.metrics().membership.index

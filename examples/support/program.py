@@ -10,11 +10,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
+import os
 import re
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
@@ -85,8 +86,8 @@ def listen(option: str, address: str) -> socket.socket:
 
 def add_common_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--tick", type=float, default=0.1, metavar="SECONDS",
-        help="interval of the Raft clock; an election starts after 10 to 20 ticks without a leader",
+        "--tick", type=float, metavar="SECONDS",
+        help="interval of the Raft clock; an election starts after about 10 ticks without a leader",
     )  # fmt: skip
     parser.add_argument("--verbose", action="store_true", help="log messages of level INFO")
 
@@ -119,6 +120,29 @@ def add_raft_addr(parser: argparse.ArgumentParser) -> None:
         "--raft-addr", metavar="HOST:PORT",
         help=f"address for the other nodes (default: the HTTP port plus {RAFT_PORT_OFFSET})",
     )  # fmt: skip
+
+
+def load_config(defaults: Mapping[str, object], **options: object) -> Config:
+    """Return the settings of a node. Raise ConfigError if one is invalid, or would have no effect.
+
+    An option of the command line takes precedence over its variable RAFTIFY_*, and the variable
+    over the `defaults` of the program. An option that the user has not given is None.
+    """
+    for variable, option in (
+        ("RAFTIFY_LOG_DIR", "--log-dir"),
+        ("RAFTIFY_INITIAL_PEERS", "--cluster"),
+    ):
+        if os.environ.get(variable):
+            raise ConfigError(f"{variable} has no effect in this program: use {option}")
+    return Config.load(environment={**_variables(defaults), **os.environ, **_variables(options)})
+
+
+def _variables(settings: Mapping[str, object]) -> dict[str, str]:
+    return {
+        f"RAFTIFY_{name.upper()}": str(value)
+        for name, value in settings.items()
+        if value is not None
+    }
 
 
 def log_dir_of(arguments: argparse.Namespace, raft_addr: str) -> str:

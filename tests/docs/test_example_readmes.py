@@ -60,6 +60,10 @@ def readme(example: str) -> str:
 async def three_nodes(text: str, example: str, folder: Path) -> AsyncIterator[None]:
     """Run the three nodes that `text` starts."""
     nodes = re.findall(rf"^\.venv/bin/python (-m examples\.{example} .*)$", text, re.MULTILINE)
+    if nodes[0].endswith(" --create"):
+        async with program(*shlex.split(nodes.pop(0)), cwd=folder, PYTHONPATH=str(TOP)) as creation:
+            await read_until(creation, "created a cluster")
+            assert await creation.wait() == 0
     assert len(nodes) == 3
     async with contextlib.AsyncExitStack() as stack:
         running = [
@@ -71,6 +75,13 @@ async def three_nodes(text: str, example: str, folder: Path) -> AsyncIterator[No
         for node in running:
             await read_until(node, "serves HTTP")
         yield
+
+
+def test_the_readme_of_memstore_links_to_each_file() -> None:
+    """The site has only the files that a page links to."""
+    folder = TOP / "examples/memstore"
+    files = {path.name for path in (*folder.glob("*.py"), *folder.glob("*.sh"))}
+    assert files <= set(re.findall(r"\]\((.*?)\)", readme("memstore")))
 
 
 @pytest.mark.real

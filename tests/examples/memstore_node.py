@@ -27,6 +27,11 @@ class MemstoreNode(WebNode):
             options += ["--peer-addr", self.peer_addr]
         return options
 
+    async def create(self) -> None:
+        """Create a cluster in the directory of this node. The program then exits."""
+        await self.spawn("--create")
+        assert await self.wait_for_exit() == 0, self.errors()
+
     async def put(self, key: str, value: str) -> None:
         assert await self.call("PUT", f"/store/{key}", value.encode()) == (200, value)
 
@@ -51,6 +56,7 @@ async def cluster_of_three(directory: Path) -> AsyncIterator[list[MemstoreNode]]
     """Start nodes 1, 2 and 3. Node 1 leads."""
     async with contextlib.AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(MemstoreNode(directory / name)) for name in "abc"]
+        await nodes[0].create()
         await nodes[0].start()
         for node in nodes[1:]:
             node.peer_addr = nodes[0].raft_addr

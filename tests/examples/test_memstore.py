@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from aiohttp.web import RouteDef
 
+from examples.memstore.web import admin_routes
 from examples.support.children import TOP
 from raftify import create_client
 from raftify.errors import UnsupportedCommand
@@ -63,9 +65,19 @@ async def test_administration_over_http(nodes: list[MemstoreNode]) -> None:
     await nodes[2].put("k", "w")
 
 
+async def test_no_get_changes_the_cluster(nodes: list[MemstoreNode]) -> None:
+    assert {route.method for route in admin_routes if isinstance(route, RouteDef)} == {"POST"}
+    paths = "/leave", "/leave_joint", "/transfer_leader/2", "/campaign", "/demote/1/1", "/snapshot"
+    for path in paths:
+        status, _ = await nodes[0].call("GET", path)
+        assert status == 405, path
+    assert sorted(await nodes[0].json("GET", "/peers")) == ["1", "2", "3"]
+
+
 @pytest.mark.slow
 async def test_errors_have_a_json_body_and_a_status(tmp_path: Path) -> None:
     async with MemstoreNode(tmp_path) as node:
+        await node.create()
         await node.start()
 
         async def error_of(method: str, path: str, body: bytes | None = None) -> tuple[int, str]:
@@ -106,6 +118,7 @@ async def test_a_further_node_joins_and_exits_when_it_leaves(
 @pytest.mark.slow
 async def test_signals_stop_a_node_without_errors(tmp_path: Path) -> None:
     async with MemstoreNode(tmp_path) as node:
+        await node.create()
         await node.start(*LONG_TICK)
         for number in (signal.SIGINT, signal.SIGTERM):
             await node.put("k", number.name)
@@ -128,7 +141,7 @@ async def test_a_node_that_cannot_start_reports_one_line_and_does_not_join(
         )
         assert "cannot listen on" in await other.cannot_start("--web-server", running.http_addr)
         assert "--web-server: " in await other.cannot_start("--web-server", "foo")
-        assert "JoinRejected" in await other.cannot_start("--raft-addr", running.raft_addr)
+        assert "AddressInUse" in await other.cannot_start("--raft-addr", running.raft_addr)
         assert "cannot listen on" in await other.cannot_start("--raft-addr", running.http_addr)
         assert "ConfigError" in await other.cannot_start("--raft-addr", "nowhere")
         assert "tick_interval must be" in await other.cannot_start("--tick", "-1")
@@ -160,6 +173,24 @@ async def test_followers_restart_while_the_first_node_is_down(tmp_path: Path) ->
 
 
 @pytest.mark.slow
+async def test_the_first_node_creates_no_second_cluster_after_a_lost_directory(
+    tmp_path: Path,
+) -> None:
+    async with cluster_of_three(tmp_path) as (first, second, third):
+        await first.put("old", "1")
+        for node in (first, second, third):
+            await node.stop(signal.SIGKILL)
+        assert "remove --create" in await first.cannot_start("--create")
+        shutil.rmtree(first.directory / "log")
+        assert "join it with --peer-addr" in await first.cannot_start()
+
+        first.peer_addr = f"{second.raft_addr},{third.raft_addr}"
+        await asyncio.gather(first.start(), second.start(), third.start())
+        assert await first.get("old") == "1"
+        assert sorted(await first.json("GET", "/peers")) == ["2", "3", "4"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -184,6 +215,9 @@ async def test_a_copy_of_the_folder_serves_its_client(command: str, tmp_path: Pa
         return json.loads(output)
 
     arguments = command.format(raft=address, http=free_address()).split()
+    if arguments[0] == "mystore":
+        async with program("-m", *arguments, "--create", cwd=tmp_path) as creation:
+            assert await creation.wait() == 0
     async with program("-m", *arguments, cwd=tmp_path) as node:
         await read_until(node, " serves ")
         assert await run_client("fruit") is None

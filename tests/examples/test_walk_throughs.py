@@ -36,6 +36,13 @@ class Nodes:
         self.processes[n] = await self._stack.enter_async_context(node)
         await read_until(self.processes[n], "serves HTTP")
 
+    async def run(self, command: str) -> None:
+        async with program(
+            "-m", *command.split(), cwd=self._folder, PYTHONPATH=str(TOP)
+        ) as process:
+            output, _ = await process.communicate()
+        assert process.returncode == 0, output.decode()
+
     async def start_with_id(self, n: int, module: str) -> None:
         await self.start(n, f"{module} --id {n} --http-addr {self.http[n]}")
 
@@ -105,11 +112,16 @@ async def test_match_engine_raft(nodes: Nodes) -> None:
 
 
 async def test_memstore_of_raftify_for_rust(nodes: Nodes) -> None:
-    """Use the options of its program with dynamic members, and its routes with their methods."""
+    """Use the options of its program with dynamic members, and its routes.
+
+    The README names the two differences: --create, and POST for each change.
+    """
     raft = {n: default_raft_addr(nodes.http[n]) for n in IDS}
     for n in IDS:
         command = f"examples.memstore --raft-addr={raft[n]} --web-server={nodes.http[n]}"
-        if n != 1:
+        if n == 1:
+            await nodes.run(f"{command} --create")
+        else:
             command += f" --peer-addr={raft[1]}"
         await nodes.start(n, command)
 
@@ -118,15 +130,15 @@ async def test_memstore_of_raftify_for_rust(nodes: Nodes) -> None:
         await nodes.request("GET", n, "/store/1?linearizable")  # waits for the replication
         assert await nodes.request("GET", n, "/store/1") == "A"
         assert (await nodes.call(n, "/leader"))["leader_id"] == 1
-    assert (await nodes.call(1, "/snapshot"))["index"] > 1
+    assert (await nodes.call(1, "/snapshot", ""))["index"] > 1
 
-    await nodes.call(3, "/leave")
+    await nodes.call(3, "/leave", "")
     assert await nodes.processes[3].wait() == 0
     assert sorted(await nodes.call(1, "/peers")) == ["1", "2"]
 
-    await nodes.call(2, "/transfer_leader/2")
+    await nodes.call(2, "/transfer_leader/2", "")
     report = await nodes.call(2, "/debug")
     assert report["role"] == "leader"
-    await nodes.call(2, f"/demote/{report['term']}/1")
+    await nodes.call(2, f"/demote/{report['term']}/1", "")
     await nodes.request("PUT", 2, "/store/2/B")
     assert (await nodes.call(2, "/debug"))["term"] > report["term"]

@@ -57,6 +57,7 @@ async def test_the_routes_of_openraft_are_refused(
 async def test_memstore_has_no_routes_for_administrators(tmp_path: Path) -> None:
     paths = "/leave", "/leave_joint", "/transfer_leader/1", "/campaign", "/demote/1/1", "/snapshot"
     async with MemstoreNode(tmp_path) as node:
+        await node.create()
         await node.start()
         for path in paths:
             for method in ("GET", "POST"):
