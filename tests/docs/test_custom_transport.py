@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from pathlib import Path
 from runpy import run_path
 
@@ -10,6 +11,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from examples.support.children import TOP
 from raftify.concurrency.tasks import settle
 from raftify.settings.tls import generate_secret
 from raftify.transport.custom.transport import TOO_LARGE
@@ -27,10 +29,11 @@ POOL_CONNECTIONS = 100
 @pytest.fixture
 def guide(tmp_path: Path) -> Path:
     """Return a folder with the files of the page."""
-    page = DOCS / "state-machines" / "extending.md"
+    page = DOCS / "guide" / "extending.md"
     for block in blocks_of(page.read_text(encoding="utf-8")):
         if block.file:
             (tmp_path / block.file).write_text(block.text, encoding="utf-8")
+    shutil.copy(TOP / "examples/shop.py", tmp_path)
     return tmp_path
 
 

@@ -18,6 +18,7 @@ from typing import Any
 import grpc
 import pytest
 
+from examples.shop import Shop
 from examples.support.children import TOP
 from raftify import MemStorage, Raft, errors
 from raftify.transport.connection.rpc_errors import status_of, typed_error_in
@@ -28,9 +29,9 @@ from tests.support.ports import free_address
 pytestmark = pytest.mark.slow
 
 
-PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
-SERVER, PROPOSE, REPEAT = re.findall(r"(?s)```python\n(.*?)```", PAGE)
-INCREMENT = b'{"Increment":{}}'
+PAGE = (TOP / "docs/guide/other-languages.md").read_text(encoding="utf-8")
+PROPOSE, REPEAT = re.findall(r"(?s)```python\n(.*?)```", PAGE)
+RESTOCK = b'{"Restock":{"item":"pear","count":1}}'
 
 
 def run_without_raftify(arguments: str, folder: Path) -> str:
@@ -41,15 +42,12 @@ def run_without_raftify(arguments: str, folder: Path) -> str:
 
 
 @asynccontextmanager
-async def counters() -> AsyncIterator[tuple[Raft[Any], Raft[Any], str, str]]:
-    """Run the state machine of the page. Yield a leader, a follower, and their addresses."""
-    names: dict[str, Any] = {"__name__": __name__}
-    exec(SERVER, names)
-    counter = names["Counter"]
+async def shops() -> AsyncIterator[tuple[Raft[Any], Raft[Any], str, str]]:
+    """Run the shop. Yield a leader, a follower, and their addresses."""
     first, second = free_address(), free_address()
-    async with Raft.bootstrap(1, first, MemStorage.create(), counter()) as leader:
+    async with Raft.bootstrap(1, first, MemStorage.create(), Shop()) as leader:
         ticket = await Raft.request_id(second, first)
-        follower = Raft.bootstrap(ticket.reserved_id, second, MemStorage.create(), counter())
+        follower = Raft.bootstrap(ticket.reserved_id, second, MemStorage.create(), Shop())
         async with follower:
             await follower.join_cluster([ticket])
             yield leader, follower, first, second
@@ -65,13 +63,13 @@ async def error_of(call: Any) -> errors.RaftifyError | None:
 async def test_the_programs_propose_and_repeat_through_a_follower(tmp_path: Path) -> None:
     (tmp_path / "protos").symlink_to(TOP / "protos")
     run_without_raftify(re.findall(r"python (-m grpc_tools.*)", PAGE)[0], tmp_path)
-    async with counters() as (_, follower, leader_address, address):
+    async with shops() as (_, follower, leader_address, address):
         for name, program in (("propose.py", PROPOSE), ("repeat.py", REPEAT)):
             (tmp_path / name).write_text(program)
             output = await asyncio.to_thread(run_without_raftify, f"{name} {address}", tmp_path)
             assert f"$ python {name} 127.0.0.1:7171\n{output}```" in PAGE
-        assert "first attempt: b'15'\nrepetition: b'15'\n" in output
-        assert await follower.read(lambda counter: counter.count) == 5 + 10 + 10
+        assert "first attempt: b'3'\nrepetition: b'3'\n" in output
+        assert await follower.read(lambda shop: shop.stock["pear"]) == 5 - 2 - 2
         async with grpc.aio.insecure_channel(address) as channel:
             stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
             error = await error_of(
@@ -84,15 +82,15 @@ async def test_the_programs_propose_and_repeat_through_a_follower(tmp_path: Path
 @pytest.mark.real
 async def test_calls_in_flight_keep_their_order_and_results_at_the_next_leader() -> None:
     async with (
-        counters() as (leader, follower, _, address),
+        shops() as (leader, follower, _, address),
         grpc.aio.insecure_channel(address) as channel,
     ):
         stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
         since = (await stub.GetPeers(Empty())).applied_index
         tag = {"caller": uuid.uuid4().bytes, "since": since}
-        seven = ProposeArgs(msg=INCREMENT, number=7, **tag)
-        eight = ProposeArgs(msg=INCREMENT, number=8, after=7, lowest_pending=7, **tag)
-        nine = ProposeArgs(msg=INCREMENT, number=9, after=8, lowest_pending=7, **tag)
+        seven = ProposeArgs(msg=RESTOCK, number=7, **tag)
+        eight = ProposeArgs(msg=RESTOCK, number=8, after=7, lowest_pending=7, **tag)
+        nine = ProposeArgs(msg=RESTOCK, number=9, after=8, lowest_pending=7, **tag)
 
         assert (await stub.Propose(seven)).result == b"1"
         assert type(await error_of(stub.Propose(nine))) is errors.Rejected
@@ -102,35 +100,35 @@ async def test_calls_in_flight_keep_their_order_and_results_at_the_next_leader()
         await leader.admin.transfer_leader(follower.get_id())
         results = [(await stub.Propose(call)).result for call in (seven, eight, nine)]
         assert results == [b"1", b"2", b"3"]
-        assert await follower.read(lambda counter: counter.count) == 3
+        assert await follower.read(lambda shop: shop.stock["pear"]) == 3
 
 
 @pytest.mark.real
 async def test_a_call_can_be_repeated_at_another_member() -> None:
     async with (
-        counters() as (leader, _, leader_address, address),
+        shops() as (leader, _, leader_address, address),
         grpc.aio.insecure_channel(leader_address) as first,
         grpc.aio.insecure_channel(address) as second,
     ):
         stubs = [RaftServiceStub(each) for each in (first, second)]  # type: ignore[no-untyped-call]
         since = (await stubs[0].GetPeers(Empty())).applied_index
-        call = ProposeArgs(msg=INCREMENT, caller=uuid.uuid4().bytes, number=1, since=since)
+        call = ProposeArgs(msg=RESTOCK, caller=uuid.uuid4().bytes, number=1, since=since)
         assert [(await stub.Propose(call)).result for stub in stubs] == [b"1", b"1"]
         call.caller = bytes(11)
         assert type(await error_of(stubs[1].Propose(call))) is errors.ConfigError
-        assert await leader.read(lambda counter: counter.count) == 1
+        assert await leader.read(lambda shop: shop.stock["pear"]) == 1
 
 
 @pytest.mark.real
 async def test_a_call_after_a_refused_one_needs_another_predecessor() -> None:
-    async with counters() as (*_, address), grpc.aio.insecure_channel(address) as channel:
+    async with shops() as (*_, address), grpc.aio.insecure_channel(address) as channel:
         stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
         since = (await stub.GetPeers(Empty())).applied_index
         tag = {"caller": uuid.uuid4().bytes, "since": since, "lowest_pending": 7}
-        await stub.Propose(ProposeArgs(msg=INCREMENT, number=7, **tag))
+        await stub.Propose(ProposeArgs(msg=RESTOCK, number=7, **tag))
         eight = ProposeArgs(msg=bytes(7_000_000), number=8, after=7, **tag)
         assert type(await error_of(stub.Propose(eight))) is errors.ProposalTooLarge
-        nine = ProposeArgs(msg=INCREMENT, number=9, after=8, **tag)
+        nine = ProposeArgs(msg=RESTOCK, number=9, after=8, **tag)
         assert type(await error_of(stub.Propose(nine))) is errors.Rejected
         nine.after = 7
         assert (await stub.Propose(nine)).result == b"2"
@@ -138,7 +136,7 @@ async def test_a_call_after_a_refused_one_needs_another_predecessor() -> None:
 
 def test_the_table_has_the_statuses_of_the_errors() -> None:
     rows = re.findall(r"(?m)^\| (`.*`) \| `([A-Z_]+)` \|", PAGE)
-    assert len(rows) == 12
+    assert len(rows) == 11
     for kinds, status in rows:
         for kind in re.findall(r"\w+", kinds):
             assert status_of(getattr(errors, kind)("")).name == status
@@ -146,8 +144,8 @@ def test_the_table_has_the_statuses_of_the_errors() -> None:
 
 @pytest.mark.real
 async def test_a_stub_waits_for_a_change_on_a_follower() -> None:
-    query = b'{"GetCount":{}}'
-    async with counters() as (_, _, _, second), grpc.aio.insecure_channel(second) as channel:
+    query = b'{"InStock":{"item":"pear"}}'
+    async with shops() as (_, _, _, second), grpc.aio.insecure_channel(second) as channel:
         stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
         result = (await stub.Query(QueryRequest(data=query))).result
         hashes = [blake2b(result, digest_size=16).digest()]
@@ -155,5 +153,5 @@ async def test_a_stub_waits_for_a_change_on_a_follower() -> None:
         assert not (await stub.WaitForChange(request)).positions
         request.timeout_ms = 20_000
         waiting = stub.WaitForChange(request)
-        await stub.Propose(ProposeArgs(msg=INCREMENT))
+        await stub.Propose(ProposeArgs(msg=RESTOCK))
         assert (await waiting).positions == [0]

@@ -13,7 +13,7 @@ from tests.support.machines import Tally
 from tests.support.nested_pytest import run_suites
 from tests.support.ports import free_address
 
-DOCS = Path(__file__).resolve().parents[2] / "docs/state-machines"
+DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 
@@ -32,7 +32,7 @@ def test_the_example_of_a_conformance_suite_passes(
 ) -> None:
     """It takes too long for the test of all pages."""
     for name in ("log_store.py", "test_log_store.py"):
-        [code] = [code for code in snippets("extending.md") if code.startswith(f"# {name}")]
+        [code] = [code for code in snippets("guide/extending.md") if code.startswith(f"# {name}")]
         (tmp_path / name).write_text(code)
     monkeypatch.syspath_prepend(tmp_path)
     results = run_suites(tmp_path, tmp_path / "test_log_store.py")
@@ -49,7 +49,7 @@ async def test_recovery_example_in_the_recovery_guide(
     (tmp_path / "rescued").mkdir()
     (tmp_path / "rescued/1.snapshot").write_bytes(b'[["old"], {"old": 1}]')
     [code] = [
-        code for code in snippets("../operations/recovery.md") if "bootstrap_from_snapshot" in code
+        code for code in snippets("operations/recovery.md") if "bootstrap_from_snapshot" in code
     ]
     namespace: dict[str, object] = {}
     code = code.replace("127.0.0.1:7171", free_address())

@@ -215,7 +215,7 @@ class Driver:
             self.process_append_thread()
 
     def _advance_like_manual(self, ready: Ready) -> None:
-        """Continue like `Member.process` in docs/state-machines/core.md."""
+        """Continue like `process` in examples/core_driver.py."""
         if ready.must_sync:
             self.durable = self.visible
         light = self.raw.advance(ready)
