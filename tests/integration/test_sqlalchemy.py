@@ -12,14 +12,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from importlib import import_module
+from types import SimpleNamespace
 
 import pytest
 
 from raftify import AbstractLogEntry, ApplyFailed, ConfigError, RejectEntry
 from raftify.errors import StorageError
 from raftify.testing import FakeClock, StateMachineSuite
-from tests.docs.pages.blocks import blocks_of
-from tests.support.pages import DOCS
+from tests.support.ports import free_address
 from tests.support.simulation import simulated, start_with
 
 pytestmark = pytest.mark.slow
@@ -374,23 +375,30 @@ def test_an_async_apply_is_still_refused():
         Waiting()
 
 
-# -- the rollout of the guide ---------------------------------------------------------------
+# -- the rollout of examples/alembic_rollout ------------------------------------------------
 
 
 @pytest.fixture
-def guide(tmp_path, monkeypatch):
-    """The classes of the guide, in a folder with its migrations."""
+def example():
+    """The names of both releases of the example."""
     pytest.importorskip("alembic")
-    monkeypatch.chdir(tmp_path)
-    module = type(sys)("sqlalchemy_guide")
-    monkeypatch.setitem(sys.modules, module.__name__, module)
-    for block in blocks_of((DOCS / "state-machines/sqlalchemy.md").read_text()):
-        if block.file:
-            (tmp_path / block.file).parent.mkdir(parents=True, exist_ok=True)
-            (tmp_path / block.file).write_text(block.text)
-        else:
-            exec(block.text.partition("\nasyncio.run(")[0], vars(module))
-    return module
+    releases = [import_module(f"examples.alembic_rollout.release{number}") for number in (1, 2)]
+    return SimpleNamespace(**vars(releases[0]) | vars(releases[1]))
+
+
+@pytest.mark.real
+@pytest.mark.usefixtures("example")
+async def test_the_example_runs_both_releases(tmp_path, capsys):
+    await import_module("examples.alembic_rollout.__main__").main(tmp_path, free_address())
+    assert capsys.readouterr().out.splitlines() == [
+        "release 1: ['ann']",
+        "release 2: [('ann', None), ('bob', 'bob@example.org')]",
+    ]
+
+
+def test_a_new_database_runs_all_revisions(example):
+    columns = sa.inspect(example.Release2().engine).get_columns("users")
+    assert [column["name"] for column in columns][3:] == ["email", "token", "token_created"]
 
 
 @dataclass
@@ -398,7 +406,7 @@ class Last(AbstractLogEntry[str]):
     pass
 
 
-def test_clients_write_and_read_during_the_rollout_of_a_column(guide):
+def test_clients_write_and_read_during_the_rollout_of_a_column(example):
     def release(base, model):
         class Release(base):
             query_type = Last
@@ -409,7 +417,7 @@ def test_clients_write_and_read_during_the_rollout_of_a_column(guide):
 
         return Release
 
-    @simulated(machine=release(guide.Users, guide.User), state_check_interval=2)
+    @simulated(machine=release(example.Users, example.User), state_check_interval=2)
     async def roll_out(cluster):
         client, worker = cluster.client(timeout=60), cluster.client(timeout=60)
         written, is_done = [], False
@@ -417,7 +425,7 @@ def test_clients_write_and_read_during_the_rollout_of_a_column(guide):
         async def write():
             while not is_done:
                 written.append(name := f"user{len(written)}")
-                assert await client.propose(guide.AddUser(name)) == len(written)
+                assert await client.propose(example.AddUser(name)) == len(written)
                 assert await client.query(Last()) == name
                 await asyncio.sleep(0.3)
 
@@ -427,7 +435,7 @@ def test_clients_write_and_read_during_the_rollout_of_a_column(guide):
         for node in nodes:
             assert not waiting.done()
             await node.stop()
-            start_with(node, release(guide.Release2, guide.NextUser))
+            start_with(node, release(example.Release2, example.NextUser))
             await asyncio.sleep(3)
             await node.raft.admin.transfer_leader(node.raft.get_id())  # it answers the queries
             await asyncio.sleep(3)
@@ -459,11 +467,11 @@ def upgrade():
 """
 
 
-def with_revision(guide, folder, revision):
+def with_revision(example, folder, revision):
     """Return a release whose version 2 runs `revision` of the scripts in `folder`."""
     command, config = pytest.importorskip("alembic.command"), pytest.importorskip("alembic.config")
 
-    class Release(guide.Users):
+    class Release(example.Users):
         machine_version = 2
 
         def migrate(self):
@@ -475,8 +483,8 @@ def with_revision(guide, folder, revision):
     return Release
 
 
-async def install(cluster, guide, release):
-    await cluster.client().propose(guide.AddUser("ann"))
+async def install(cluster, example, release):
+    await cluster.client().propose(example.AddUser("ann"))
     for node in cluster.running():
         await node.stop()
         start_with(node, release)
@@ -488,13 +496,13 @@ async def install(cluster, guide, release):
 @pytest.mark.parametrize(
     "values", ["key=str(uuid.uuid4())", "key=str(datetime.datetime.now())", ""]
 )
-def test_a_volatile_revision_does_not_switch_the_cluster(guide, tmp_path, folder, values):
-    scripts = shutil.copytree(tmp_path / "migrations", tmp_path / folder)
+def test_a_volatile_revision_does_not_switch_the_cluster(example, tmp_path, folder, values):
+    scripts = shutil.copytree(example.MIGRATIONS, tmp_path / folder)
     (scripts / "versions/keys.py").write_text(VOLATILE_REVISION.format(values))
 
-    @simulated(machine=guide.Users)
+    @simulated(machine=example.Users)
     async def roll_out(cluster):
-        await install(cluster, guide, with_revision(guide, scripts, "keys"))
+        await install(cluster, example, with_revision(example, scripts, "keys"))
         assert {node.machine.cluster_version for node in cluster.running()} == {1}
         assert len({node.machine.dump() for node in cluster.running()}) == 1
         problems = (await cluster.leader()).raft.metrics().problems
@@ -503,10 +511,10 @@ def test_a_volatile_revision_does_not_switch_the_cluster(guide, tmp_path, folder
     roll_out()
 
 
-def test_the_revision_of_the_guide_gives_all_members_the_same_values(guide):
-    @simulated(machine=guide.Users)
+def test_the_revision_of_the_example_gives_all_members_the_same_values(example):
+    @simulated(machine=example.Users)
     async def roll_out(cluster):
-        await install(cluster, guide, with_revision(guide, "migrations", "add_token"))
+        await install(cluster, example, example.Release2)
         select = "SELECT token, token_created FROM users"
         [(token, created)] = {
             tuple(node.machine.db.execute(select).fetchone()) for node in cluster.running()
@@ -520,9 +528,9 @@ def test_the_revision_of_the_guide_gives_all_members_the_same_values(guide):
     roll_out()
 
 
-def test_the_forms_that_name_a_deferred_column(guide):
-    model = guide.NextUser
-    with orm.Session(guide.Users().engine) as session:
+def test_the_forms_that_name_a_deferred_column(example):
+    model = example.NextUser
+    with orm.Session(example.Users().engine) as session:
         assert session.scalar(sa.select(sa.func.count()).select_from(model)) == 0
         for read in (
             session.query(model).count,
@@ -533,24 +541,24 @@ def test_the_forms_that_name_a_deferred_column(guide):
                 read()
 
 
-def test_a_recording_finds_a_column_that_is_named_too_early(guide, tmp_path):
-    class Early(guide.Release2):
+def test_a_recording_finds_a_column_that_is_named_too_early(example, tmp_path):
+    class Early(example.Release2):
         def apply(self, entry):
             with orm.Session(self.engine) as session:
-                session.query(guide.NextUser).count()
+                session.query(example.NextUser).count()
             return super().apply(entry)
 
     class Suite(StateMachineSuite):
         recordings = tmp_path / "recordings"
 
         def entries(self):
-            return [guide.AddUser(name) for name in "abca"]
+            return [example.AddUser(name) for name in "abca"]
 
         def make(self):
             return self.kind()
 
     suite = Suite()
-    for suite.kind in (guide.Users, guide.Release2):
+    for suite.kind in (example.Users, example.Release2):
         with pytest.raises(pytest.fail.Exception, match="is new"):
             suite.test_recorded_versions_are_unchanged()
         suite.test_recorded_versions_are_unchanged()
