@@ -1,40 +1,57 @@
-"""The example of docs/state-machines/testing.md finds the described defects."""
+"""The scenario of docs/guide/testing.md finds the defects of a state machine."""
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable
-from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from raftify import ApplyFailed
+from examples.shop import Buy, Restock, Shop
+from raftify import AbstractStateMachine, ApplyFailed
 from raftify.testing.simulation import InvariantFailure
+from tests.docs.pages.blocks import blocks_of
+from tests.support.pages import DOCS
 
 pytestmark = pytest.mark.slow
 
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/state-machines/testing.md"
+PAGE = DOCS / "guide/testing.md"
 
 
-def snippets() -> list[str]:
-    return re.findall(
-        r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
-    )
+def source() -> str:
+    blocks = blocks_of(PAGE.read_text(encoding="utf-8"))
+    return next(block.text for block in blocks if block.file == "test_crash.py")
 
 
-def load_example() -> tuple[Any, Callable[[], None]]:
-    """Return the state machine of the page and its test function."""
+def run_with(machine: type[AbstractStateMachine]) -> None:
+    """Run the test of the page with another class in the place of the shop."""
     namespace: dict[str, Any] = {"__name__": __name__}
-    machine, scenario, *_ = snippets()
-    code = machine + scenario.replace("from test_counter import Add, Counter", "")
-    exec(compile(code, PAGE.name, "exec"), namespace)
-    return namespace["Counter"], cast("Callable[[], None]", namespace["test_counter"])
+    exec(compile(source().replace("from shop", "from examples.shop"), PAGE.name, "exec"), namespace)
+    namespace["Shop"] = machine
+    namespace["test_crash"]()
+
+
+class PlainShop(AbstractStateMachine):
+    """The shop with its own snapshots."""
+
+    entry_type = Restock | Buy
+    apply = Shop.apply
+
+    def __init__(self) -> None:
+        self.stock: dict[str, int] = {}
+
+    def snapshot(self) -> bytes:
+        return json.dumps(self.stock).encode()
+
+    def restore(self, data: bytes) -> None:
+        self.stock = json.loads(data)
 
 
 def test_the_scenario_has_at_most_ten_lines() -> None:
-    scenario = re.search(r"^async def scenario.*?(?=\n\n)", snippets()[1], re.MULTILINE | re.DOTALL)
+    scenario = re.search(r"^async def scenario.*?(?=\n\n)", source(), re.MULTILINE | re.DOTALL)
     assert scenario is not None
     assert len(scenario[0].splitlines()) <= 10
 
@@ -45,30 +62,29 @@ def restores_nothing(self: Any, data: bytes) -> None:
 
 def snapshots_nothing(self: Any) -> bytes:
     """Replaces `snapshot` and returns the initial state."""
-    return b"0"
+    return b"{}"
 
 
 @pytest.mark.parametrize(
     ("method", "defect"),
     [("restore", restores_nothing), ("snapshot", snapshots_nothing)],
 )
-def test_the_example_detects_wrong_snapshots(method: str, defect: Callable[..., object]) -> None:
-    counter, test = load_example()
-    setattr(counter, method, defect)
+def test_the_example_detects_wrong_snapshots(
+    method: str, defect: Callable[..., object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(PlainShop, method, defect)
     with pytest.raises(ApplyFailed, match="but a second instance") as caught:
-        test()
+        run_with(PlainShop)
     assert caught.value.__notes__[0].startswith("seed ")
 
 
 def test_the_example_explains_nondeterministic_apply() -> None:
-    counter, test = load_example()
+    class Unequal(PlainShop):
+        def apply(self, entry: Any) -> int:
+            # No check of the leader finds this.
+            return super().apply(Restock(entry.item, entry.count + id(self)))
 
-    def apply(self: Any, entry: Any) -> Any:
-        self.count += entry.amount + id(self)  # no check of the leader finds this
-        return self.count
-
-    counter.apply = apply
     with pytest.raises(
         InvariantFailure, match="`apply` must depend only on the state and the entry"
     ):
-        test()
+        run_with(Unequal)
