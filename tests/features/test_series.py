@@ -91,12 +91,13 @@ async def test_a_stream_in_which_each_fifth_entry_is_bad(cluster):
     await calls.assert_exact()
 
 
-@simulated(machine=rows_with(apply_seconds=0.05))
+@simulated(machine=rows_with(dirty_state="slows"))
 async def test_a_slow_trial_ends_early_and_discards_no_untried_entry(cluster):
     calls = Calls(cluster)
+    client = await calls.client()
     leader = await cluster.leader()
     start = cluster.now
-    writing = asyncio.create_task(calls.propose(leader.raft, ["bad"] * 2 + ["good"] * 60))
+    writing = asyncio.create_task(calls.propose(client, ["bad"] * 2 + ["good"] * 60))
     await cluster.until(lambda: len(rejections(leader)) == 2)
     assert cluster.now - start < 2.5
     await writing
@@ -119,9 +120,13 @@ async def test_a_series_ends_although_the_dirty_state_hides_the_bug(cluster):
 
 @simulated(machine=rows_with(dirty_state="hangs"))
 async def test_a_trial_that_hangs_is_cancelled_and_not_repeated(cluster):
-    calls = await propose_beside_another_caller(cluster, MIXED)
+    calls = Calls(cluster)
+    client = await calls.client()
+    async with calls.beside_another_caller():
+        await calls.propose(client, MIXED)
     assert calls.longest_stop < 5
     assert calls.errors("bad") == {ApplyFailed: 2, EntryDiscarded: 98}
+    await calls.assert_exact()
 
 
 class StoredRows(Rows):
@@ -247,9 +252,11 @@ async def begin_long_atomic_series(cluster):
     return calls, asyncio.create_task(calls.propose(client, kinds))
 
 
-async def leader_that_is_ahead(cluster):
+async def leader_that_is_ahead(cluster, writing):
     leader = await cluster.leader()
-    await cluster.until(lambda: inside(leader).part(Applier).is_ahead)
+    applier = inside(leader).part(Applier)
+    await cluster.until(lambda: applier.is_ahead or writing.done())
+    assert applier.is_ahead
     return leader
 
 
@@ -270,7 +277,7 @@ async def test_sqlite_needs_no_undo_and_loses_no_good_entry(cluster):
 @simulated(machine=rows_with(has_atomic_apply=True))
 async def test_no_read_sees_a_look_ahead_before_its_rejection(cluster):
     _, writing = await begin_long_atomic_series(cluster)
-    leader = await leader_that_is_ahead(cluster)
+    leader = await leader_that_is_ahead(cluster, writing)
     index = failed_index(leader)
     condition = inside(leader).state.condition
     assert await leader.raft.read(lambda _: index in condition.rejected, stale=True)
@@ -291,7 +298,7 @@ async def test_the_rejection_of_a_look_ahead_does_not_wait(cluster):
 @simulated(1, machine=SqlRows)
 async def test_a_kill_during_a_look_ahead_needs_no_operator(cluster):
     calls, writing = await begin_long_atomic_series(cluster)
-    node = await leader_that_is_ahead(cluster)
+    node = await leader_that_is_ahead(cluster, writing)
     node.crash(power_lost=False)
     node.start()
     await writing
@@ -320,7 +327,7 @@ async def test_a_look_ahead_is_undone_if_its_rejection_is_lost(cluster, fault, m
                 cluster.network.isolate(leader.name)
 
     monkeypatch.setattr(SqlRows, "before_apply", lose_the_rejection)
-    await leader_that_is_ahead(cluster)
+    await leader_that_is_ahead(cluster, writing)
     # This stored index tells the next process that the state needs an undo.
     first = rejections(leader)[0]
     assert first.entry_index < leader.machine.applied_index() < first.rejection_index

@@ -25,7 +25,7 @@ class Rows(AbstractStateMachine):
 
     apply_seconds = 0
     restore_seconds = 0.5
-    #: What `apply` does after half a row: "fails", "hangs", or "hides" the bug.
+    #: What `apply` does after half a row: "fails", "hangs", "slows" down, or "hides" the bug.
     dirty_state = ""
 
     def __init__(self):
@@ -39,6 +39,8 @@ class Rows(AbstractStateMachine):
         if self.apply_seconds:
             await asyncio.sleep(self.apply_seconds)
         dirty_state = self.dirty_state if "half" in self.table else ""
+        if dirty_state == "slows":
+            await asyncio.sleep(0.05)
         if dirty_state == "hangs":
             await asyncio.Future()
         if dirty_state == "fails" or (data.startswith(b"bad") and dirty_state != "hides"):
