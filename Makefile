@@ -70,9 +70,10 @@ docs: $(VENV)/.docs ## build the manual into build/site, and check its links
 protos: ## write the gRPC stubs; it needs Python 3.11 or 3.12
 	PYTHON="$(PYTHON)" scripts/protos.sh
 
-generate: $(VENV)/.lint ## write the types of the blocking API, and the dashboard
+generate: $(VENV)/.lint ## write the blocking API's types, the dashboard, and the manual's lists
 	$(RUN) scripts.generate.blocking_stub
 	$(RUN) scripts.generate.dashboard
+	$(RUN) scripts.generate.reference
 
 clean: ## remove the environments, the caches and the output of all targets
 	rm -rf $(VENV) .venv-* build dist bench-results sim-results

@@ -8,11 +8,10 @@ import re
 from typing import Any
 
 import mermaidx
-from docutils import nodes
 from sphinx.util.logging import getLogger
 
 import raftify
-from scripts.docs_site import docstrings, sessions
+from scripts.docs_site import docstrings, search, sessions
 
 project = "raftify"
 html_title = f"raftify {raftify.__version__}"
@@ -31,7 +30,7 @@ html_copy_source = False
 html_show_copyright = False
 smartquotes = False  # it would turn --option into a dash
 myst_heading_anchors = 6
-myst_enable_extensions = ["alert", "deflist"]
+myst_enable_extensions = ["alert"]
 copybutton_exclude = ", ".join(f".{name}" for name in sessions.NOT_COPIED)
 highlight_language = "text"
 suppress_warnings = ["misc.highlighting_failure"]
@@ -87,23 +86,8 @@ def _check_copies(_app: object, page: str, _template: str, context: Any, _tree: 
             getLogger(__name__).warning("%s: the site copies %r as %r", page, commands, copied)
 
 
-def _index_variables(app: Any, tree: Any) -> None:
-    """Let the search lead to the description of each environment variable."""
-    if app.env.docname != "reference/configuration":
-        return
-    # The last mention remains, because the list of all settings follows the examples.
-    mentions = {code.astext(): code for code in tree.findall(nodes.literal)}
-    for name, code in mentions.items():
-        if re.fullmatch(r"RAFTIFY_\w+", name):
-            # The link to a setting shows its name and its text, which precede the variable.
-            is_setting = isinstance(code.parent.parent, nodes.definition)
-            target = code.parent.parent.parent[0] if is_setting else code
-            target["ids"].append(name)
-            app.env.domains["std"].note_object("envvar", name, name)
-
-
 def setup(app: Any) -> None:
-    app.connect("doctree-read", _index_variables)
+    search.setup(app)
     app.add_lexer("console", sessions.SessionLexer)
     app.connect("html-page-context", _check_copies)
     app.connect("source-read", _draw_diagrams)

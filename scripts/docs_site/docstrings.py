@@ -39,7 +39,7 @@ def convert(kind: str, name: str, text: str) -> str:
         text = f": {text}"  # napoleon would show the words before the first colon as the type
     text = text.replace("\nExample:\n", "\nExample:\n\n")
     text = text.replace("`~`", "``~``")  # a link omits this character
-    text = PAGE_PATH.sub(lambda path: f":doc:`/{path[1].replace('README', 'index')}`", text)
+    text = PAGE_PATH.sub(lambda path: f":doc:`/{path[1]}`", text)
     text = _FILE_LIST.sub(lambda files: textwrap.indent(files[0], "    "), text)
     return _CODE_BLOCK.sub(r"\1.. code-block:: default\n\n", text)
 

@@ -1,11 +1,9 @@
 """Converts the Markdown of the repository to the input of Sphinx.
 
-- The headings and links of docs/README.md are the navigation. Another README.md in docs/ adds the
-  pages of its directory.
+- The headings and links of docs/README.md are the navigation.
 - A linked file or directory outside docs/ becomes a page below repository/.
 - A module that docs/reference/api.md links to becomes a part of the API reference. The names in
   its table of tasks become links.
-- The pages get the lists of `generated.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +17,6 @@ from pathlib import Path
 from pygments.lexers import find_lexer_class_for_filename
 
 from scripts.docs_site.api import Reference, link_names
-from scripts.docs_site.generated import insert_lists
 
 #: Matches code, too, so that text in it is not taken for a link. Only a link has the group.
 _LINK = re.compile(r"(?ms:^ *```.*?^ *```)|`[^`\n]*`|\]\((?!\w+:)([^)#\s]+)")
@@ -52,7 +49,7 @@ class Pages:
             else:
                 target.write_text(self._convert(source), encoding="utf-8")
         return self._problems + [
-            f"{page.relative_to(self._root)}: not in the navigation; link to it in a README.md"
+            f"{page.relative_to(self._root)}: not in the navigation; link to it in docs/README.md"
             for page in sorted(pages - self._listed)
         ]
 
@@ -79,7 +76,7 @@ class Pages:
             return f"{title}``````{lexer.aliases[0] if lexer else 'text'}\n{text}\n``````\n"
         if not source.is_relative_to(self._docs):
             return "---\norphan: true\n---\n" + self._relink(source, text)
-        text = insert_lists(link_names(text) if source == self._api_page else text)
+        text = link_names(text) if source == self._api_page else text
         return self._relink(source, text) + self._navigation(source, text)
 
     def _relink(self, source: Path, text: str) -> str:
@@ -106,16 +103,12 @@ class Pages:
             return self._toctree("", self._modules)
         if source == self._docs / "README.md":
             sections = re.findall(r"(?ms)^## (.*?)$(.*?)(?=^## |\Z)", text)
-            return "".join(self._section(source, name, body, self._root) for name, body in sections)
-        return self._section(source, "", text, source.parent) if source.name == "README.md" else ""
+            return "".join(self._section(source, name, body) for name, body in sections)
+        return ""
 
-    def _section(self, source: Path, caption: str, text: str, below: Path) -> str:
+    def _section(self, source: Path, caption: str, text: str) -> str:
         linked = dict.fromkeys(_resolve(source, link) for link in _LINK.findall(text) if link)
-        pages = [
-            page
-            for page in linked
-            if page.suffix == ".md" and page.is_relative_to(below) and page not in self._listed
-        ]
+        pages = [page for page in linked if page.suffix == ".md" and page not in self._listed]
         self._listed.update(pages)
         return self._toctree(caption, map(self._target, pages))
 

@@ -22,6 +22,8 @@ PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1"} | dict.fromkeys(
     ["ID", "INDEX", "MEMBER", "N", "SECONDS"], "1"
 )
 CODE = re.compile(r"`([^`\n]+)`")
+#: A generated part has the syntax of each command, which is no command line.
+GENERATED = re.compile(r"(?s)<!-- generated: .*?<!-- end -->")
 PATH = re.compile(r"[a-z_/]+(\.py|/)")
 NAME = re.compile(r"(?:[A-Za-z_]\w*\.)*([A-Za-z_]\w*)")
 
@@ -67,7 +69,11 @@ def check_command_lines(pages: Iterable[Path], capsys: pytest.CaptureFixture[str
     """Check that `raftify-cli` accepts each line. A command inside a sentence can be incomplete."""
     parser, errors, checked = make_parser(), [], []
     for page in pages:
-        text = page.read_text().replace("\\\n", " ").replace("$CLI ", "raftify-cli ")
+        text = (
+            GENERATED.sub("", page.read_text())
+            .replace("\\\n", " ")
+            .replace("$CLI ", "raftify-cli ")
+        )
         lines = re.findall(r"(?m)^(?![#!])[^`\n]*?\braftify-cli ([a-z-][^`\n]*)$", text)
         for line in lines + re.findall(r"`raftify-cli\s([a-z-][^`]*)`", text):
             checked.append(line)

@@ -43,10 +43,9 @@ def test_a_list_of_files_becomes_one_block() -> None:
 @pytest.mark.parametrize(
     ("path", "page"),
     [
-        ("docs/reference/limits.md", "reference/limits"),
-        ("`docs/reference/limits.md`", "reference/limits"),
-        ("docs/reference/limits.md#remembered-calls", "reference/limits"),
-        ("docs/runbooks/README.md", "runbooks/index"),
+        ("docs/reference/performance.md", "reference/performance"),
+        ("`docs/reference/performance.md`", "reference/performance"),
+        ("docs/reference/performance.md#limits", "reference/performance"),
     ],
 )
 def test_the_path_of_a_page_becomes_a_link(path: str, page: str) -> None:

@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 
 from raftify import Config
+from scripts.docs_site.pages import Pages
+from scripts.generate import reference
+from tests.docs.pages.blocks import section_of
 from tests.docs.quotations import check_command_lines, check_messages
 
 pytestmark = pytest.mark.slow
@@ -20,6 +23,33 @@ PAGES = [
     *(page for name in ("deploy", "docs", "examples") for page in (ROOT / name).rglob("*.md")),
 ]
 CONFIGURATION = (ROOT / "docs/reference/configuration.md").read_text()
+
+
+def test_the_generated_parts_are_current() -> None:
+    pages = reference.pages()
+    assert {"api.md", "cli.md", "configuration.md", "monitoring.md"} <= {p.name for p in pages}
+    old = [page.name for page, text in pages.items() if text != page.read_text(encoding="utf-8")]
+    assert not old, "run `make generate`"
+
+
+def test_only_the_text_between_two_markers_is_replaced() -> None:
+    page = reference.fill("before\n<!-- generated: metrics -->\nstale\n<!-- end -->\nafter\n")
+    assert re.fullmatch(r"(?s)before\n<!--.*`raftify_term`.*<!-- end -->\nafter\n", page)
+    assert "stale" not in page
+    with pytest.raises(ValueError, match="'metrics' lacks"):
+        reference.fill(
+            "<!-- generated: metrics -->\ntext\n<!-- generated: alerts -->\n<!-- end -->"
+        )
+
+
+def test_the_site_has_each_linked_file_and_all_files_of_memstore(tmp_path: Path) -> None:
+    assert Pages(ROOT, tmp_path).write() == []
+    folder = tmp_path / "repository/examples/memstore"
+    page = (folder / "index.md").read_text(encoding="utf-8")
+    for file in (ROOT / "examples/memstore").iterdir():
+        if file.suffix in (".py", ".sh"):
+            assert f"]({file.name}.md)" in page
+            assert (folder / f"{file.name}.md").is_file()
 
 
 def test_the_example_file_and_variables_give_the_same_settings(tmp_path: Path) -> None:
@@ -45,7 +75,7 @@ def test_install_commands_use_the_checkout_and_existing_extras() -> None:
     """raftify is not on PyPI yet."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = set(project["optional-dependencies"])
-    listed = re.findall(r"(?m)^\| `(\w+)`", (ROOT / "docs/installation.md").read_text())
+    listed = re.findall(r"(?m)^\| `(\w+)`", section_of(ROOT / "docs/guide/tutorial.md", "Extras"))
     assert set(listed) == extras - {"bench", "dev", "docs", "fuzz"}
     for page in PAGES:
         text = page.read_text()
