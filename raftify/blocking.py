@@ -5,7 +5,7 @@
 
 All objects run on one event loop in a background thread, and any number of threads can share them.
 Ctrl-C cancels a call. At the exit of the interpreter, nodes and clients are closed. See
-docs/programs/embedding.md.
+docs/guide/nodes.md.
 
 A call raises ConfigError inside a read or a state machine, and in a process that was forked while
 its parent had a node or connections.

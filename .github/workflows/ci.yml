@@ -32,7 +32,7 @@ jobs:
       - uses: astral-sh/setup-uv@v6
       - run: PYTHON=python .ci/run
 
-  # The other supported systems and versions; see docs/installation.md.
+  # The other supported systems and versions; see docs/guide/tutorial.md.
   platforms:
     strategy:
       fail-fast: false

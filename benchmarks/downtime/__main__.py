@@ -1,4 +1,4 @@
-"""Measure the downtime of the writes. docs/explanation/performance.md describes the method.
+"""Measure the downtime of the writes. docs/reference/performance.md describes the method.
 
 The events are:
 

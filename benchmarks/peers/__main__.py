@@ -1,4 +1,4 @@
-"""Compare raftify with other systems. docs/explanation/performance.md describes the method.
+"""Compare raftify with other systems. docs/reference/performance.md describes the method.
 
 The parts are:
 

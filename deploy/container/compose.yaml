@@ -1,4 +1,4 @@
-# Three nodes on one machine, for development. See docs/operations/containers.md.
+# Three nodes on one machine, for development. See docs/operations/deployment.md.
 # Copy this file to the folder that has your Dockerfile.
 
 x-environment: &environment

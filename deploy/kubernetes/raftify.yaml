@@ -1,4 +1,4 @@
-# Three nodes. docs/operations/containers.md describes the image and the secret.
+# Three nodes. docs/operations/deployment.md describes the image and the secret.
 apiVersion: v1
 kind: Service
 metadata:
@@ -130,7 +130,7 @@ spec:
           # No CPU limit: a throttled leader causes elections.
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # The need depends on the state and the clients; see docs/reference/limits.md.
+            # The need depends on the state and the clients; see docs/reference/performance.md.
             limits: {memory: 4Gi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus; see docs/reference/metrics.md. The job's name must contain "raftify".
+# Alert rules for Prometheus; see docs/operations/monitoring.md. The job's name must contain "raftify".
 groups:
   - name: raftify
     rules:

@@ -2,7 +2,7 @@
 
 This folder uses only the standard library, and has no I/O, threads or clocks. So a test can
 repeat each run exactly. Disk, network and state machine belong to the driver: `raftify.Raft`, or
-your own ready loop (docs/state-machines/core.md). The exported names are those that a driver
+your own ready loop (docs/guide/extending.md). The exported names are those that a driver
 needs, with the errors of `RawNode.step` and of a `Storage`. The files, in the order of reading:
 
     types.py               entries, messages, snapshots, configurations, and `Storage`

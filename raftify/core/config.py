@@ -56,7 +56,7 @@ class RaftConfig:
             [min_election_tick, max_election_tick). 0 means `election_tick` for the minimum, and
             twice that for the maximum. A node narrows that default to a fifth above the minimum.
         read_only_option: how the leader confirms that it may serve reads. `LEASE_BASED` saves a
-            round trip, but can return stale data. See docs/state-machines/reads.md.
+            round trip, but can return stale data. See docs/guide/calls.md.
         skip_bcast_commit: do not send a new commit index immediately, but with the next append or
             heartbeat. `Raft` always turns it on, and sends a heartbeat when it becomes idle.
         batch_append: add new entries to an append message that is still queued.

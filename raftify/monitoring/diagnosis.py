@@ -588,7 +588,7 @@ def _describe_minority(observed: Observations, reports: dict[int, NodeReport]) -
                 f"Start {' and '.join(stopped)}. If a node runs already, check the network, and "
                 "ask from its machine. "
             )
-        return f"{text}If the data is lost, follow docs/runbooks/lost-majority.md"
+        return f"{text}If the data is lost, follow docs/operations/recovery.md#a-majority-is-lost"
     return ""
 
 

@@ -250,12 +250,12 @@ class Config:
             `max_proposal_bytes` by 1 MiB, so that the leader can send each proposal, and should be
             the same on all nodes and clients. Larger messages between nodes are split. Every caller
             that can reach the port can send messages of this size, and each one blocks the event
-            loop for about 3 ms per MiB. See docs/reference/limits.md.
+            loop for about 3 ms per MiB. See docs/reference/performance.md.
         max_connections: maximum number of open connections, including those of peers. 0: derived
             from the limit of open files of the process.
         max_client_calls: maximum number of concurrent calls of one role and kind. Further calls
             fail with Overloaded. Calls of members are not limited, so that clients cannot stop the
-            replication. See docs/reference/limits.md.
+            replication. See docs/reference/performance.md.
 
     Raises:
         ConfigError: settings are invalid. The message names all of them.

@@ -64,6 +64,19 @@ def test_the_list_of_messages_quotes_real_messages() -> None:
     assert len(check_messages(page)) > 20
 
 
+def test_each_page_and_section_that_the_package_names_exists() -> None:
+    """Error messages and help texts name them, and no build of the site checks these."""
+    sources = "".join(path.read_text() for path in (ROOT / "raftify").rglob("*.py"))
+    sources = re.sub(r'"\s+f?"', "", sources)  # joins the lines of a message
+    links = re.findall(r"(?:'([^'\n]+)' in )?(docs/[\w/-]+\.md)(?:#([\w-]+))?", sources)
+    assert len(links) > 30
+    for title, page, anchor in links:
+        titles = re.findall(r"(?m)^#+ (.*)", (ROOT / page).read_text())
+        anchors = [re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in titles]
+        assert title in ("", *titles), page
+        assert anchor in ("", *anchors), page
+
+
 def test_the_parser_accepts_each_command_line(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -7,7 +7,7 @@ Provisional: a minor release can change this module.
     report = run_seed(seed=7)
 
 `python -m raftify.testing.fault_injection --seeds 100` executes many seeds.
-docs/state-machines/testing.md describes how to test another state machine. An `Actor` adds a client
+docs/guide/testing.md describes how to test another state machine. An `Actor` adds a client
 or a check.
 
 The files, in the order of reading:

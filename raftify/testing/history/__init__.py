@@ -14,7 +14,7 @@ Example:
         call.ok(await client.get("x"))
     check(recorder.history(), KeyValue()).assert_linearizable()
 
-See docs/state-machines/testing.md.
+See docs/guide/testing.md.
 
 The files, in the order of reading:
 

@@ -293,7 +293,7 @@ class CrashCases(Cases):
     """Tests that writes survive when the writing process is killed with SIGKILL.
 
     They do not test power failures: the operating system still has the data that a killed process
-    wrote but did not sync. See docs/state-machines/extending.md.
+    wrote but did not sync. See docs/guide/extending.md.
     """
 
     #: Number of processes that are killed, one after the other, with the same store.

@@ -22,8 +22,8 @@ SETTINGS = """
 follow_imports = silent
 [mypy-cryptography.*,opentelemetry.*,rich.*]
 follow_imports = skip
-# Several pages import these modules of the examples.
-[mypy-shop,store]
+# Several pages import this module of the examples.
+[mypy-store]
 ignore_missing_imports = true
 # The reader of the page on other languages generates these modules.
 [mypy-raft_service_pb2,raft_service_pb2_grpc]
@@ -40,6 +40,7 @@ def write_package(package: Path, page: Path) -> None:
     modules = "|".join(name.removesuffix(".py").replace("/", r"\.") for name in files)
     for name, text in (files | {"__init__.py": ""}).items():
         code = re.sub(rf"\bfrom ({modules}) import", rf"from {package.name}.\1 import", text)
+        code = code.replace("from shop import", "from examples.shop import")
         code = re.sub(rf"(?m)^import ({modules})$", rf"from {package.name} import \1", code)
         (package / name).parent.mkdir(parents=True, exist_ok=True)
         (package / name).write_text(code, encoding="utf-8")
