@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from raftify.core.types import Entry, HardState, Snapshot, SnapshotMetadata
 from raftify.errors import StorageFull
-from raftify.node.loop.log_writer import LogWriter, merge
+from raftify.node.loop.log_writer import LogWriter, WriteBehindLog, merge
 from raftify.storage.interface import WriteBatch
 from raftify.transport.latency import Latencies
 
@@ -187,3 +187,11 @@ def test_a_merged_batch_has_the_same_effect(shape: list[tuple[int, int]]) -> Non
         last = start + count - 1 if count else last
     base = WriteBatch(entries=entries(1, 3, 0))
     assert replay([base, merge(batches)]) == replay([base, *batches])
+
+
+def test_entries_in_flight_replace_the_whole_conflicting_end():
+    log = WriteBehindLog(Disk(), on_missing=None, withholds_snapshot=None)
+    log.add_in_flight(1, None, entries(1, 5))
+    log.add_in_flight(2, None, entries(3, 3, term=2))
+    assert log.last_index() == 3
+    assert log.entries(1, 4) == [*entries(1, 2), *entries(3, 3, term=2)]
