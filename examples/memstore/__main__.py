@@ -44,7 +44,9 @@ async def run_node(options: argparse.Namespace, listener: socket.socket) -> None
     ) as raft:
         await raft.ready(timeout=START_SECONDS)
         if options.create:
-            print(f"created a cluster in {log_dir}. Start the node without --create")
+            # After a lost directory, the other members can call this node. It then joins them.
+            action = "created a cluster" if raft.get_id() == 1 else "joined an existing cluster"
+            print(f"{action} in {log_dir}. Start the node without --create")
         else:
             # A secret also sets `tls`.
             await serve_http(raft, listener, is_protected=config.tls is not None)

@@ -132,7 +132,9 @@ def derive_status(
 def _start(observed: Observations) -> Problem:
     waiting = [each for each in observed.all_reports() if each.waiting_for]
     reason = f". {waiting[0].address} waits for {waiting[0].waiting_for}" if waiting else ""
-    return Problem(ProblemKind.STARTING, f"the nodes run for the first time{reason}")
+    # Nodes that have lost their disks look the same, so the text claims no first start.
+    text = "the cluster is new" if observed.reports() else "the nodes that answer have no data"
+    return Problem(ProblemKind.STARTING, text + reason)
 
 
 def _member(observed: Observations, node_id: int, peer: Peer) -> MemberStatus:

@@ -51,6 +51,9 @@ from raftify.wire.report import NodeReport, Problem, ProblemKind
 _MAX_LAG_SECONDS: Final = 1.0
 #: Seconds that suffice for new nodes to create a cluster.
 _START_SECONDS: Final = 10.0
+#: More elections than this in `_RECENT_SECONDS` are no planned transfers.
+_MAX_TRANSFERS: Final = 5
+_RECENT_SECONDS: Final = 10.0
 _MAX_EVENTS: Final = 50
 #: The values of `NodeReport.security`, the weakest first.
 _SECURITY: Final = ("insecure", "loopback", "signed", "secret", "tls")
@@ -146,8 +149,11 @@ class Observations:
         """Return True during a transfer of the leadership, unless it takes too long.
 
         The reports are of different moments, so they contradict each other until the next poll.
+        Many transfers in a row do not count, because calls can then time out.
         """
-        return 0 <= now - self._change_start < 2 * self._max_lag()
+        ages = (now - time for time, kind, _ in self.events() if kind == "election")
+        is_rare = sum(age < _RECENT_SECONDS for age in ages) <= _MAX_TRANSFERS
+        return is_rare and 0 <= now - self._change_start < 2 * self._max_lag()
 
     def is_starting(self) -> bool:
         """Return True while nodes that have just started create a cluster.

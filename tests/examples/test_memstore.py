@@ -189,6 +189,15 @@ async def test_the_first_node_creates_no_second_cluster_after_a_lost_directory(
         assert await first.get("old") == "1"
         assert sorted(await first.json("GET", "/peers")) == ["2", "3", "4"]
 
+        # While the others run, they call the node, so even --create joins their cluster.
+        await first.stop(signal.SIGKILL)
+        shutil.rmtree(first.directory / "log")
+        await second.put("new", "2")
+        options = ["--raft-addr", first.raft_addr, "--log-dir", str(first.directory / "log")]
+        options += ["--web-server", free_address(), "--create"]
+        async with program("-m", "examples.memstore", *options) as creation:
+            await read_until(creation, "joined an existing cluster")
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -12,11 +12,13 @@ from rich.console import Console
 
 from raftify.cli.status import _reason_to_wait, show_status
 from raftify.errors import PeerUnreachable
+from raftify.features.releases import Releases
 from raftify.monitoring.diagnosis import ProblemStarts, derive_status
 from raftify.monitoring.observations import ClusterStatus, Observations
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from raftify.wire.report import NodeReport, ProblemKind
 from tests.monitoring.test_partitions import OPERATOR, poller_of, roles, status_of
+from tests.support.inspection import inside
 from tests.support.releases.site import Site, at_site
 from tests.support.reports import MEMBERS, event, report
 from tests.support.simulation import simulated
@@ -102,6 +104,11 @@ def test_an_outage_is_no_first_start(results: list[NodeReport], text: str) -> No
     assert text in derive_status(observe(*results), 0).problems[0].text
 
 
+def test_a_first_status_after_lost_disks_claims_no_first_start() -> None:
+    (problem,) = derive_status(observe(new(), new(), new()), 0).problems
+    assert problem.text == "the nodes that answer have no data"
+
+
 def test_a_known_cluster_that_loses_all_disks_is_not_starting() -> None:
     observed = observe(report(1), report(2), report(3))
     for address in observed.seeds:
@@ -150,6 +157,19 @@ async def test_the_status_stays_healthy_during_transfers(cluster: SimulatedClust
             await asyncio.sleep(1)
             assert shown[-1].leader_id == target.id
     assert [status.problems for status in shown if not status.healthy] == []
+
+
+@pytest.mark.slow
+@simulated()
+async def test_the_status_does_not_hide_constant_transfers(cluster: SimulatedCluster) -> None:
+    nodes = await roles(cluster)
+    cluster.network.set_conditions(LinkConditions(delay=0.04, jitter=0.02))
+    async with watch(cluster) as shown:
+        for i in range(1, 13):
+            await nodes[0].raft.admin.transfer_leader(nodes[i % 3].id)
+        assert not all(status.healthy for status in shown)
+        await asyncio.sleep(1)
+        assert shown[-1].healthy
 
 
 # -- ages ------------------------------------------------------------------------------------
@@ -210,3 +230,13 @@ async def test_each_leader_knows_the_age_of_a_stuck_rollout(site: Site) -> None:
     await site.roll("declared", [three])
     await asyncio.sleep(2)
     assert await age() == pytest.approx(2, abs=3)
+
+
+@pytest.mark.slow
+@simulated()
+async def test_the_release_of_a_removed_member_is_forgotten(cluster: SimulatedCluster) -> None:
+    leader, _, removed = await roles(cluster)
+    await asyncio.sleep(0.5)
+    await removed.leave()
+    await asyncio.sleep(0.5)
+    assert inside(leader).part(Releases)._known.keys() == inside(leader).membership.peers.keys()
