@@ -252,8 +252,8 @@ class ClusterBootstrap:
                 "the option `learner` has no effect, because this node is a voter: remove it, or "
                 "run `raftify-cli member demote`"
             )
-        is_alone = self._settings.addresses == (state.address,)
-        if is_alone and len(state.membership.peers) > 1 and not self._has_warned:
+        creates_alone = self._settings.can_create and self._settings.addresses == (state.address,)
+        if creates_alone and len(state.membership.peers) > 1 and not self._has_warned:
             self._has_warned = True
             self._logger.warning(
                 "`cluster` contains only this node, but its cluster has %d: add their addresses. "

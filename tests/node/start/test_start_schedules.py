@@ -397,6 +397,11 @@ def test_the_log_of_a_first_start(caplog: pytest.LogCaptureFixture) -> None:
         await asyncio.sleep(1)
         (warning,) = (r for r in caplog.records if r.levelno > logging.INFO)
         assert "`cluster` contains only this node, but its cluster has 4" in warning.message
+        a.crash()
+        a.settings = ClusterSettings((a.address,), can_create=False)  # this protects it, too
+        await start(a)
+        await asyncio.sleep(1)
+        assert [r for r in caplog.records if r.levelno > logging.INFO] == [warning]
         await Client().check(*machines)
 
     logger = logging.getLogger("raftify.test")
