@@ -49,7 +49,8 @@ def test_a_lost_step_does_not_cost_the_whole_timeout(monkeypatch, method, rpc, l
     async def scenario(cluster):
         (node,) = await cluster.start(1)
         start = cluster.now
-        assert await getattr(cluster.client(), method)(b"0", timeout=60) == b"done"
+        call = getattr(cluster.client(), method)(b"0", timeout=60)
+        assert await asyncio.gather(call, return_exceptions=True) == [b"done"]
         assert Config().request_timeout <= cluster.now - start < 2 * Config().request_timeout
         assert node.machine.calls == (2 if (method, lost) == ("query", "response") else 1)
 
