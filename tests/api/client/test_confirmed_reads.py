@@ -201,7 +201,7 @@ async def test_a_deposed_leader_gives_no_stale_answer(cluster, is_reachable, que
     reading = asyncio.create_task(client.query(query))
     await asyncio.sleep(0.5)
     cluster.heal()
-    assert await reading == b"old new"
+    assert await asyncio.gather(reading, return_exceptions=True) == [b"old new"]
 
 
 @pytest.mark.parametrize(
