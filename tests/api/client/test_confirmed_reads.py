@@ -204,6 +204,19 @@ async def test_a_deposed_leader_gives_no_stale_answer(cluster, is_reachable, que
     assert await asyncio.gather(reading, return_exceptions=True) == [b"old new"]
 
 
+@simulated(machine=Reports)
+async def test_a_read_index_during_a_slow_query_covers_the_acknowledged_ones(cluster):
+    leader = await cluster.leader()
+    await leader.raft.propose(b"old 1")
+    acknowledged = inside(leader).state.applied
+    report = asyncio.create_task(leader.raft.query(b"1"))
+    await asyncio.sleep(0.1)
+    writing = asyncio.create_task(leader.raft.propose(b"new 2"))
+    await cluster.until(lambda: inside(leader).raw.committed > acknowledged)
+    assert await inside(leader).part(ClientHandlers).read_index(timeout=1) == acknowledged
+    await asyncio.gather(report, writing)
+
+
 @pytest.mark.parametrize(
     "wrong", [{"cluster_uid": "restored"}, {"term": 99}, {"follower_ids": (99,)}], ids=str
 )
