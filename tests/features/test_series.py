@@ -16,8 +16,6 @@ from tests.support.releases.failures import failed_index
 from tests.support.series import MIXED, Calls, Rows, SqlRows, rows_with
 from tests.support.simulation import simulated
 
-pytestmark = pytest.mark.slow
-
 
 async def propose_beside_another_caller(cluster, kinds):
     calls = Calls(cluster)
@@ -50,6 +48,7 @@ async def test_a_few_quick_undos_harm_no_other_call(cluster):
 # -- trials ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kinds", [["bad"] * 200, MIXED], ids=["only bad", "mixed"])
 @simulated(machine=Rows)
 async def test_a_trial_discards_only_the_bad_entries(cluster, kinds):
@@ -59,6 +58,7 @@ async def test_a_trial_discards_only_the_bad_entries(cluster, kinds):
     assert calls.errors("bad") == {ApplyFailed: 2, EntryDiscarded: kinds.count("bad") - 2}
 
 
+@pytest.mark.slow
 @simulated(machine=rows_with(restore_seconds=3))
 async def test_a_slow_restore_costs_no_good_entry(cluster):
     calls = await propose_beside_another_caller(cluster, MIXED)
@@ -66,6 +66,7 @@ async def test_a_slow_restore_costs_no_good_entry(cluster):
     assert not calls.errors("good")
 
 
+@pytest.mark.slow
 @simulated(machine=Rows)
 async def test_many_callers_with_one_bad_entry_each(cluster):
     calls = Calls(cluster)
@@ -78,6 +79,7 @@ async def test_many_callers_with_one_bad_entry_each(cluster):
     await calls.assert_exact()
 
 
+@pytest.mark.slow
 @simulated(machine=Rows)
 async def test_a_stream_in_which_each_fifth_entry_is_bad(cluster):
     calls = Calls(cluster)
@@ -104,6 +106,7 @@ async def test_a_slow_trial_ends_early_and_discards_no_untried_entry(cluster):
     assert calls.errors("") == {ApplyFailed: 2}
 
 
+@pytest.mark.slow
 @simulated(machine=rows_with(dirty_state="fails"))
 async def test_a_good_entry_that_fails_in_a_trial_can_be_repeated(cluster):
     calls = await propose_beside_another_caller(cluster, MIXED)
@@ -111,6 +114,7 @@ async def test_a_good_entry_that_fails_in_a_trial_can_be_repeated(cluster):
     assert await calls.can_write()
 
 
+@pytest.mark.slow
 @simulated(machine=rows_with(dirty_state="hides"))
 async def test_a_series_ends_although_the_dirty_state_hides_the_bug(cluster):
     calls = await propose_beside_another_caller(cluster, MIXED)
@@ -148,6 +152,7 @@ class StoredRows(Rows):
         self.stored_index = self.entry_index
 
 
+@pytest.mark.slow
 @simulated(1, machine=StoredRows)
 async def test_a_start_undoes_a_trial_that_the_state_machine_has_stored(cluster):
     calls = Calls(cluster)
@@ -188,6 +193,7 @@ class Locking(AbstractStateMachine):
         await asyncio.sleep(0.3)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_trial_that_blocks_its_thread_does_not_delay_the_rejection(tmp_path):
     machine, me = Locking(), free_address()
@@ -208,6 +214,7 @@ async def test_a_trial_that_blocks_its_thread_does_not_delay_the_rejection(tmp_p
 # -- after the series -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @simulated(machine=rows_with(dirty_state="fails"))
 async def test_a_replay_and_a_new_member_skip_the_discarded_entries(cluster):
     calls = await propose_beside_another_caller(cluster, MIXED)
@@ -260,6 +267,7 @@ async def leader_that_is_ahead(cluster, writing):
     return leader
 
 
+@pytest.mark.slow
 @simulated(machine=SqlRows)
 async def test_sqlite_needs_no_undo_and_loses_no_good_entry(cluster):
     calls, writing = await begin_long_atomic_series(cluster)
@@ -381,6 +389,7 @@ async def test_a_power_failure_during_an_undo_needs_no_operator(cluster, undo):
     await calls.assert_exact()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_atomic", [False, True])
 @simulated(machine=rows_with(apply_seconds=0.05))
 async def test_one_reject_is_sufficient(cluster, is_atomic, monkeypatch):

@@ -189,7 +189,6 @@ async def test_a_read_does_not_share_a_question_that_has_left(cluster):
     assert questions.call_count == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("query", [b"", b"new"], ids=["result", "error"])
 @pytest.mark.parametrize("is_reachable", [True, False])
 @with_shelf()
@@ -244,7 +243,6 @@ async def test_heartbeats_confirm_only_the_present_cluster_and_term(cluster, wro
         await leader.confirm(question._replace(**wrong), timeout=1)
 
 
-@pytest.mark.slow
 @with_shelf()
 async def test_a_restarted_follower_confirms_nothing_before_a_leader_has_accepted_it(cluster):
     """Its disk can be an old copy, which lacks a later vote."""
@@ -260,7 +258,6 @@ async def test_a_restarted_follower_confirms_nothing_before_a_leader_has_accepte
     cluster.heal()
 
 
-@pytest.mark.slow
 @with_shelf()
 async def test_a_new_leader_first_needs_an_entry_of_its_term(cluster):
     old = await cluster.leader()
@@ -281,7 +278,6 @@ async def test_a_new_leader_first_needs_an_entry_of_its_term(cluster):
     cluster.heal()
 
 
-@pytest.mark.slow
 @with_shelf()
 async def test_a_removed_follower_does_not_count_and_is_replaced(cluster):
     leader = await cluster.leader()
