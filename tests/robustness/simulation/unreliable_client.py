@@ -47,6 +47,7 @@ class BrokenConnections:
             submit(run)
         elif run.drop_cancelled():
             lost = Run(run.data[:], run.deadline, run.tag, lambda _outcomes: None)
+            lost.is_bound = run.is_bound  # otherwise the stream lets it pass a dropped run
             sending = _send_later(random.choice(_ATTEMPT_DELAYS), submit, lost)
             self._late_attempts.append(asyncio.create_task(sending))
             run.get_loop().call_later(random.choice(_ERROR_DELAYS), _break, run)
