@@ -122,6 +122,8 @@ class OrderedCalls(ABC):
         self._will_fill = False
         #: The time of the event loop at which a leader has last named the window.
         self._answer_time = -inf
+        #: The time at which an attempt has last reached its deadline without an answer.
+        self._timeout_time = -inf
         #: The errors that the leader has told this caller to hold back.
         self._held: dict[asyncio.Future[Outcome], Outcome] = {}
         #: A call may be unsent, so new calls must wait.
@@ -438,7 +440,10 @@ class OrderedCalls(ABC):
         is_temporary = self._on_error(call, error)
         if isinstance(error, OutcomeUnknown):
             call.is_unknown = True
-            return error if has_used_timeout(error, left) else None
+            if not has_used_timeout(error, left):
+                return None
+            self._timeout_time = asyncio.get_running_loop().time()
+            return error
         if call.is_unknown:
             return None if is_temporary else _after_unknown(error)
         is_for_other_leader = call.term and not isinstance(error, Overloaded)
@@ -448,10 +453,12 @@ class OrderedCalls(ABC):
         """Return the error for a late `call` that is in no log, if earlier ones have delayed it."""
         if call.is_unknown:
             return None
-        if self._answer_time > asyncio.get_running_loop().time() - call.timeout / 2:
+        recently = asyncio.get_running_loop().time() - call.timeout / 2
+        if self._answer_time > recently:
             return Overloaded(_BEHIND_OTHERS)
         first = next(iter(self._pending), call)
-        return ProposalDropped(_BEHIND_UNANSWERED) if first.attempt is not None else None
+        was_behind = first.attempt is not None or self._timeout_time > recently
+        return ProposalDropped(_BEHIND_UNANSWERED) if was_behind else None
 
     def _expire(self, call: Call) -> None:
         """End a waiting or unsent call that is too old."""
@@ -460,7 +467,9 @@ class OrderedCalls(ABC):
             # Another error of another call could quote the data of that call.
             is_shared = isinstance(self._obstacle, Overloaded | LeaderTransferring)
             last_error = self._obstacle if is_shared else None
-        wait_error = None if last_error else self._wait_error(call)
+        # On a custom transport, the calls behind a slow one fail with PeerUnreachable.
+        may_have_waited = last_error is None or isinstance(last_error, PeerUnreachable)
+        wait_error = self._wait_error(call) if may_have_waited else None
         error = wait_error or self._deadline_error(call, last_error)
         error.__cause__ = last_error
         if call.is_unknown and not isinstance(error, OutcomeUnknown):

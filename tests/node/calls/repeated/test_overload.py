@@ -208,6 +208,37 @@ def test_a_call_behind_a_slow_one_on_a_custom_transport_does_not_blame_the_leade
     simulate(scenario, machine=machine, seed=1, custom_transport=True)
 
 
+def test_a_call_that_expires_just_after_a_slow_batch_does_not_report_an_outage():
+    async def scenario(cluster):
+        await cluster.start(2, first_leader=1)
+        traffic = Traffic(cluster, timeout=1)
+        caller = await traffic.new_caller("follower")
+        batch = asyncio.gather(traffic.call(caller, "stall"), traffic.call(caller, "stall"))
+        await asyncio.sleep(0.015)
+        await asyncio.gather(batch, traffic.call(caller))
+        assert type(traffic.records[-1].outcome) is ProposalDropped
+
+    machine = SlowLedger.with_(stall_seconds=0.7)
+    simulate(scenario, machine=machine, seed=1, custom_transport=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_batches_that_never_enter_the_window_do_not_report_an_outage(seed):
+    async def scenario(cluster):
+        await cluster.start(3, first_leader=1)
+        traffic = Traffic(cluster, timeout=1)
+        client = await traffic.new_caller()
+        async with asyncio.TaskGroup() as group:
+            for _ in range(40):
+                group.create_task(traffic.call_many(client, ["good"] * 8))
+                await asyncio.sleep(cluster.random.uniform(0.05, 0.15))
+        assert traffic.errors().keys() <= {Overloaded, ProposalDropped, DeadlineExceeded}
+        assert traffic.errors()[Overloaded]
+
+    simulate(scenario, machine=SlowLedger, seed=seed, custom_transport=True)
+
+
 @simulated(machine=SlowLedger, size=2, invariants=False)
 async def test_a_refused_part_of_a_batch_ends_its_waiting_rest(cluster, monkeypatch):
     traffic = Traffic(cluster)

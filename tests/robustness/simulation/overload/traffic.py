@@ -100,7 +100,9 @@ class Traffic:
     async def call_many(self, caller, kinds):
         records = [self._begin(kind, caller) for kind in kinds]
         entries = [record.text.encode() for record in records]
-        outcomes = await self._callers[caller].propose_many(entries, return_exceptions=True)
+        outcomes = await self._callers[caller].propose_many(
+            entries, timeout=self.timeout, return_exceptions=True
+        )
         for record, outcome in zip(records, outcomes, strict=True):
             record.outcome = outcome
             record.ended = self.cluster.now
