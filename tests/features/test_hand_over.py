@@ -83,6 +83,48 @@ async def test_a_good_call_does_not_wait_for_a_long_undo(cluster, caller):
     assert not leader.leads
 
 
+@simulated(machine=Large)
+async def test_the_second_undo_of_a_series_does_not_wait_for_a_successor(cluster):
+    await (await cluster.leader()).raft.propose(b"0")
+    for node in cluster.running():
+        await node.raft.admin.make_snapshot(timeout=60)
+    for node in cluster.running():  # each member learns the time of its restore
+        await node.raft.admin.transfer_leader(node.id)
+        with pytest.raises(ApplyFailed):
+            await node.raft.propose(b"bad", timeout=60)
+    await asyncio.sleep(2)
+    good_client, bad_client = cluster.client(), cluster.client()
+    await asyncio.gather(good_client.propose(b"0"), bad_client.propose(b"0"))
+    series = bad_client.propose_many([b"bad", b"bad"], timeout=60, return_exceptions=True)
+    bad = asyncio.create_task(series)
+    await asyncio.sleep(0.1)
+    seconds = await seconds_of(cluster, good_client.propose(b"0"))
+    assert Large.restore_seconds - 0.5 < seconds < Large.restore_seconds + 0.5
+    assert [*map(type, await bad)] == [ApplyFailed, ApplyFailed]
+
+
+class AtomicLarge(Large):
+    has_atomic_apply = True
+
+    async def apply(self, data):
+        float(data)  # a bad entry fails before any change
+        return await super().apply(data)
+
+
+@simulated(machine=AtomicLarge)
+async def test_a_repair_directly_after_a_rejection_hands_over(cluster):
+    client = cluster.client()
+    await client.propose(b"0")
+    for node in cluster.running():
+        await node.raft.admin.make_snapshot(timeout=60)
+    with pytest.raises(ApplyFailed):
+        await client.propose(b"bad")
+    await asyncio.sleep(10)
+    (await cluster.leader()).machine.state_corruption = "damaged"
+    await asyncio.sleep(0.3)
+    assert await seconds_of(cluster, client.propose(b"0")) < 0.2
+
+
 class CheckedLarge(Large):
     def digest(self):
         return b"%d" % self.count
