@@ -109,6 +109,7 @@ class ProposeHandler:
         logger: logging.Logger,
         calls: Calls,
         leader: LeaderApi | None = None,
+        blocks_caller: bool = False,
     ) -> None:
         """Create the handler of one stream.
 
@@ -118,7 +119,9 @@ class ProposeHandler:
             calls: the metrics for the proposals of a client. Forwarded proposals are not recorded
                 here, because the forwarding member records them.
             leader: processes the proposals of a client. None: `node` does, if it leads.
+            blocks_caller: see `Run.blocks_caller`.
         """
+        self._blocks_caller = blocks_caller
         self._node = node
         self._leader = leader
         self._submit = (leader or node).submit
@@ -265,6 +268,7 @@ class ProposeHandler:
         run = Run(data, deadline, tag_of(item, self._name), receiver)
         if run.last_number > NO_LIMIT:
             raise ConfigError("the numbers of the run exceed 64 bits")
+        run.blocks_caller = self._blocks_caller
         self._submit(run)
         return run
 

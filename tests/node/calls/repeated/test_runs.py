@@ -19,6 +19,7 @@ from raftify.errors import (
 from raftify.node.calls.from_clients import ClientHandlers
 from raftify.node.loop.proposals import RequestQueue
 from raftify.settings.config import Config
+from raftify.testing.simulation import simulate
 from raftify.transport.incoming.admission import CallLimits
 from raftify.transport.incoming.call_streams import ProposeHandler, QueryHandler
 from raftify.transport.interface import VerifiedCaller
@@ -164,6 +165,28 @@ async def test_a_delayed_failure_does_not_delay_the_rest_of_its_run(cluster, cal
     first, second, good = await call_on(cluster, caller, propose)
     assert (type(first[0]), type(second[0]), good[0]) == (ApplyFailed, ApplyFailed, b"1")
     assert good[1] < second[1]
+
+
+@pytest.mark.parametrize("caller", ["client", "follower", "relay"])
+def test_a_delayed_failure_does_not_block_a_custom_transport(caller):
+    async def propose(target):
+        loop = asyncio.get_running_loop()
+        assert type(await outcome(target.propose(b"bad"))) is ApplyFailed
+        second = asyncio.create_task(outcome(target.propose(b"bad")))
+        await asyncio.sleep(0.001)
+        start = loop.time()
+        assert await target.propose(b"good") == b"1"
+        assert loop.time() - start < 0.15
+        assert not second.done()
+        assert type(await second) is ApplyFailed
+
+    async def scenario(cluster):
+        await cluster.start(3)
+        for node in cluster.running():
+            node.machine.restore_seconds = 0.08
+        await call_on(cluster, caller, propose)
+
+    simulate(scenario, machine=Log, seed=1, custom_transport=True)
 
 
 @simulated(machine=Log)
