@@ -201,7 +201,9 @@ def test_a_call_behind_a_slow_one_on_a_custom_transport_does_not_blame_the_leade
         slow = asyncio.create_task(traffic.call(client, "stall"))
         await asyncio.sleep(0.1)
         traffic.timeout = 0.3
-        await asyncio.gather(slow, traffic.call(client))
+        await traffic.call(client)
+        assert traffic._callers[client]._endpoints.leader is not None
+        await slow
         assert traffic.errors() == {ProposalDropped: 1}
 
     machine = SlowLedger.with_(stall_seconds=0.5)
