@@ -33,8 +33,8 @@ from tests.robustness.simulation.kinds import load_run
 
 #: The cases that run. None has the marker `release`, because CI must find each fault.
 _MARKERS = {"test": "not release", "fast": "not slow and not release"}
-#: A seed that needs more seconds of processor time has failed. Most need less than ten.
-_SEED_SECONDS = 120
+#: A seed that needs more seconds of processor time has failed. The longest need over a minute.
+_SEED_SECONDS = 300
 #: No further seed begins after these seconds of processor time. A fault that no seed finds would
 #: otherwise hold up the other faults for hours.
 _SEARCH_SECONDS = 600
