@@ -532,6 +532,21 @@ async def test_waiting_queries_move_to_the_next_leader_but_the_stuck_one_does_no
     assert re.search(r"test_automatic_transfer.py, line \d+, in query", line)
 
 
+@pytest.mark.parametrize("start", [0.0, 0.3, 0.6])
+@simulated(machine=Searching, raft_config=FEW_HEARTBEATS, tick_interval=0.03, logger=LOGGER)
+async def test_the_stack_is_in_the_log_as_soon_as_a_warning_refers_to_it(
+    cluster: SimulatedCluster[Searching], start: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The degradation can end after one round, before the next check of the problems."""
+    async with writing(cluster, 0.1), cluster.client(timeout=15) as client:
+        await asyncio.sleep(start)
+        slow = asyncio.create_task(client.query(b"6"))
+        await cluster.until(lambda: "Its log has the stack" in caplog.text)
+        assert "b'6' has run for" in caplog.text
+        assert await slow == b"6"
+    assert caplog.text.count("has run for") == 1
+
+
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_a_leader_that_is_stuck_in_a_snapshot_is_replaced(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
