@@ -193,6 +193,25 @@ async def test_a_call_that_waits_for_an_undo_does_not_blame_the_load(cluster):
     assert traffic.errors() == {ProposalDropped: 1}
 
 
+@slow_cluster
+async def test_a_full_window_does_not_keep_a_single_call_out_of_the_log(cluster):
+    """Both wait for room. A call that is left out can also miss its turn at the next leader."""
+    traffic = Traffic(cluster)
+    first, greedy, modest = [await traffic.new_caller() for _ in range(3)]
+    await traffic.burst(first, 5)  # the leader learns the speed
+    leader = await cluster.leader()
+    calls = [asyncio.create_task(traffic.burst(first, 5))]
+    await asyncio.sleep(0.1)
+    calls.append(asyncio.create_task(traffic.call_many(greedy, ["good"] * 16)))
+    await asyncio.sleep(0.1)
+    calls.append(asyncio.create_task(traffic.call(modest)))
+    last_index = leader.raft.metrics().last_index
+    await cluster.until(lambda: leader.raft.metrics().last_index >= last_index + 16)
+    assert leader.raft.metrics().last_index == last_index + 17
+    await asyncio.gather(*calls)
+    await traffic.check_effects()
+
+
 def test_a_call_behind_a_slow_one_on_a_custom_transport_does_not_blame_the_leader():
     async def scenario(cluster):
         await cluster.start(2, first_leader=1)
