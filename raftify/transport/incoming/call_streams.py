@@ -73,9 +73,9 @@ from raftify.wire.codec import error_to_wire
 from raftify.wire.records import Confirmation, decode_confirmation
 from raftify.wire.tags import tag_of
 
-#: A stream is idle after these seconds without an item. So a client does not lose its place
-#: between two of its calls.
-_IDLE_SECONDS: Final = 1.0
+#: A stream is idle these seconds after its last result. So a client does not lose its place if its
+#: next call follows at once. With more time, clients that pause would keep all others out.
+_IDLE_SECONDS: Final = 0.1
 #: A result of at most this size is never dropped.
 _SMALL_BYTES: Final = 16 << 10
 #: The bytes of the results in one message, unless a single result is larger.
@@ -157,8 +157,8 @@ class ProposeHandler:
         self._finishing = False
         #: The id of the last item that may have been passed on, or 0.
         self.last_request_id = 0
-        #: The time at which the stream was opened, or has received its last items.
-        self._arrival_time = asyncio.get_running_loop().time()
+        #: The time at which the stream was opened, or has sent its last results.
+        self._last_use = asyncio.get_running_loop().time()
 
     async def serve(self, read: Callable[[], Awaitable[object]]) -> None:
         """Serve the stream until the client has closed it and received all results.
@@ -190,7 +190,7 @@ class ProposeHandler:
 
     @property
     def is_idle(self) -> bool:
-        is_unused = asyncio.get_running_loop().time() >= self._arrival_time + _IDLE_SECONDS
+        is_unused = asyncio.get_running_loop().time() >= self._last_use + _IDLE_SECONDS
         return is_unused and not (self._window.unanswered or self._finishing)
 
     def finish(self) -> None:
@@ -237,7 +237,7 @@ class ProposeHandler:
         if sum(counts) != len(more) or max(counts) >= MAX_PROPOSALS:
             raise MalformedMessage(f"the items of {self.NAME} have wrong values of `more`")
         loop = asyncio.get_running_loop()
-        arrival = self._arrival_time = loop.time()
+        arrival = loop.time()
         waited = 0.0
         self._window.on_arrival(len(items) + len(more))
         position = 0
@@ -380,6 +380,7 @@ class ProposeHandler:
             count += own_count
             taken += 1
         self._window.on_sent(count, size)
+        self._last_use = asyncio.get_running_loop().time()
         results.window = min(self._leaders_window, self._window.size)
         message: bytes = results.SerializeToString()
         del answers[:taken]

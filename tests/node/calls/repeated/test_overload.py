@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 
-from raftify import DeadlineExceeded, Overloaded
+from raftify import DeadlineExceeded, Overloaded, RaftifyError
 from raftify.errors import ProposalDropped
 from raftify.errors.reasons import ErrorReason
 from raftify.node.loop.proposals import RequestQueue
@@ -314,3 +314,43 @@ def test_the_checks_of_the_leader_lower_the_capacity():
     capacity.on_checked(0.1)
     capacity.on_applied(1, 0)
     assert capacity.entries == 5
+
+
+few_streams = simulated(invariants=False, raft_config=FEW_HEARTBEATS, max_client_calls=4)
+
+
+async def write_steadily(cluster, *, start, pause):
+    """Return the seconds of the longest call of a new client."""
+    await asyncio.sleep(start)
+    seconds = []
+    async with cluster.client(timeout=5) as client:
+        for _ in range(5):
+            began = cluster.now
+            await client.propose(b"x")
+            seconds.append(cluster.now - began)
+            await asyncio.sleep(pause)
+    return max(seconds)
+
+
+@few_streams
+async def test_clients_that_pause_share_the_places_for_streams(cluster):
+    clients = [write_steadily(cluster, start=number / 12, pause=0.5) for number in range(6)]
+    assert max(await asyncio.gather(*clients)) < 0.3
+
+
+@pytest.mark.slow
+@few_streams
+async def test_a_client_keeps_its_stream_directly_after_a_slow_call(cluster):
+    for node in cluster.running():
+        node.disk_latency = 0.6
+
+    async def call_with_new_clients(number):
+        await asyncio.sleep(0.1 + number / 100)
+        while not steady.done():
+            async with cluster.client(timeout=5) as client:
+                with suppress(RaftifyError):  # most of them get no place
+                    await client.propose(b"y")
+
+    steady = asyncio.create_task(write_steadily(cluster, start=0, pause=0.05))
+    await asyncio.gather(*map(call_with_new_clients, range(20)))
+    assert await steady < 2  # a call can wait for three flushes
