@@ -73,9 +73,12 @@ from raftify.wire.codec import error_to_wire
 from raftify.wire.records import Confirmation, decode_confirmation
 from raftify.wire.tags import tag_of
 
-#: A stream is idle these seconds after its last result. So a client does not lose its place if its
-#: next call follows at once. With more time, clients that pause would keep all others out.
+#: A stream is idle these seconds after its last result. So a client keeps its place if its next
+#: call arrives in that time. With more time, clients that pause would keep all others out.
 _IDLE_SECONDS: Final = 0.1
+#: The same for a new stream. Its first item arrives only after a round trip, and distant clients
+#: would otherwise displace each other before any call.
+_FIRST_ITEM_SECONDS: Final = 1.0
 #: A result of at most this size is never dropped.
 _SMALL_BYTES: Final = 16 << 10
 #: The bytes of the results in one message, unless a single result is larger.
@@ -157,8 +160,8 @@ class ProposeHandler:
         self._finishing = False
         #: The id of the last item that may have been passed on, or 0.
         self.last_request_id = 0
-        #: The time at which the stream was opened, or has sent its last results.
-        self._last_use = asyncio.get_running_loop().time()
+        #: From this time on, the stream is idle unless it has an unanswered item.
+        self._idle_time = asyncio.get_running_loop().time() + _FIRST_ITEM_SECONDS
 
     async def serve(self, read: Callable[[], Awaitable[object]]) -> None:
         """Serve the stream until the client has closed it and received all results.
@@ -190,7 +193,7 @@ class ProposeHandler:
 
     @property
     def is_idle(self) -> bool:
-        is_unused = asyncio.get_running_loop().time() >= self._last_use + _IDLE_SECONDS
+        is_unused = asyncio.get_running_loop().time() >= self._idle_time
         return is_unused and not (self._window.unanswered or self._finishing)
 
     def finish(self) -> None:
@@ -380,7 +383,7 @@ class ProposeHandler:
             count += own_count
             taken += 1
         self._window.on_sent(count, size)
-        self._last_use = asyncio.get_running_loop().time()
+        self._idle_time = asyncio.get_running_loop().time() + _IDLE_SECONDS
         results.window = min(self._leaders_window, self._window.size)
         message: bytes = results.SerializeToString()
         del answers[:taken]

@@ -10,7 +10,7 @@ from raftify.errors import ProposalDropped
 from raftify.errors.reasons import ErrorReason
 from raftify.node.loop.proposals import RequestQueue
 from raftify.node.shared.state import Capacity
-from raftify.testing.simulation import simulate
+from raftify.testing.simulation import LinkConditions, simulate
 from tests.robustness.simulation.overload.traffic import SlowLedger, Traffic, longest
 from tests.support.simulation import FEW_HEARTBEATS, simulated
 
@@ -354,3 +354,18 @@ async def test_a_client_keeps_its_stream_directly_after_a_slow_call(cluster):
     steady = asyncio.create_task(write_steadily(cluster, start=0, pause=0.05))
     await asyncio.gather(*map(call_with_new_clients, range(20)))
     assert await steady < 2  # a call can wait for three flushes
+
+
+@pytest.mark.slow
+@few_streams
+async def test_distant_clients_do_not_displace_each_other_before_their_first_calls(cluster):
+    async def write_once(number):
+        await asyncio.sleep(number / 100)
+        async with cluster.client(name=f"far{number}", timeout=10) as client:
+            for node in cluster.running():
+                cluster.network.set_link(f"far{number}", node.name, LinkConditions(delay=0.15))
+            await client.propose(b"x")
+
+    start = cluster.now
+    await asyncio.gather(*map(write_once, range(30)))
+    assert cluster.now - start < 5
