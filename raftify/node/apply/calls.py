@@ -56,6 +56,9 @@ Work = Coroutine[Any, Any, T]
 
 #: At most this many waiting tasks are awake, so that they do not block the event loop for long.
 _MAX_AWAKE: Final = 64
+#: Seconds after which a call passes the waiting reads. With less, steady writes would leave the
+#: reads too little time.
+_PATIENCE_SECONDS: Final = 0.1
 
 
 class MachineCalls:
@@ -147,9 +150,12 @@ class CallLock:
     iteration. So the number of tasks doubles in each iteration. If A still holds the lock, B waits
     again.
 
+    Slow reads must not stop the writes: 100 queries of 0.3 s would delay an entry for 30 s. So a
+    call that is no read moves to the front after a short wait. That entry waits for one query.
+
     Invariants:
 
-    - Tasks get the lock in the order of their calls, so queries cannot starve `apply`.
+    - Reads get the lock in the order of their calls. Neither they nor `apply` can starve.
     - While the lock is free, the first waiting task is awake.
     """
 
@@ -171,10 +177,12 @@ class CallLock:
         """Return True if `acquire` would not wait."""
         return not (self._is_locked or self._waiting)
 
-    async def acquire(self) -> None:
+    async def acquire(self, *, is_read: bool = False) -> None:
         """Wait for the lock, and take it. A cancelled caller does not hold it."""
         if self._is_locked or self._waiting:
             self._waiting.append(own := asyncio.Event())
+            loop = asyncio.get_running_loop()
+            timer = None if is_read else loop.call_later(_PATIENCE_SECONDS, self._put_first, own)
             try:
                 while self._is_locked or self._waiting[0] is not own:
                     own.clear()
@@ -184,8 +192,16 @@ class CallLock:
                 if not self._is_locked:
                     self._wake()
                 raise
+            finally:
+                if timer is not None:
+                    timer.cancel()
             self._waiting.popleft()
         self._is_locked = True
+
+    def _put_first(self, event: asyncio.Event) -> None:
+        self._waiting.remove(event)
+        self._waiting.appendleft(event)
+        event.set()
 
     def release(self) -> None:
         self._is_locked = False

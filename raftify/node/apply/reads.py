@@ -398,7 +398,8 @@ class MachineReads:
                 await self._condition.wait_for_undo()
             self.waiting += 1
             try:
-                await self._calls.lock.acquire()
+                # The applier waits for a digest, so that passes the other reads, too.
+                await self._calls.lock.acquire(is_read=operation != "digest")
             finally:
                 self.waiting -= 1
             if not (must_wait and self._condition.is_undoing):

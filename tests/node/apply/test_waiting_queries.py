@@ -17,6 +17,7 @@ from raftify.node.apply.reads import MachineReads, machine_queries
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.shared.condition import StateCondition
 from tests.support.machines import Tally
+from tests.support.simulation import FEW_HEARTBEATS, simulated
 
 
 class Echo(Tally):
@@ -127,3 +128,39 @@ async def test_an_answered_batch_needs_no_thread_switch(worker: ThreadWorker) ->
         _, tasks = await queue_behind_apply(Echo(), worker, [b"a"] * 100)
         await asyncio.gather(*tasks)
     assert run.call_count == 1
+
+
+class SlowQueries(Tally):
+    async def query(self, data):
+        await asyncio.sleep(0.3)
+        return data
+
+
+@simulated(machine=SlowQueries, raft_config=FEW_HEARTBEATS, invariants=False)
+async def test_writes_continue_beside_a_hundred_slow_queries(cluster):
+    raft = (await cluster.leader()).raft
+    queries = asyncio.gather(*(raft.query(b"q", timeout=60) for _ in range(100)))
+    while not queries.done():
+        await asyncio.sleep(2)
+        await raft.propose(b"x", timeout=1)
+    assert await queries == [b"q"] * 100
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@simulated(0)
+async def test_a_call_passes_the_waiting_reads_only_after_some_time(cluster, is_cancelled):
+    lock, order = CallLock(), []
+
+    async def hold(name, is_read):
+        await lock.acquire(is_read=is_read)
+        order.append(name)
+        await asyncio.sleep(0.04)
+        lock.release()
+
+    tasks = [asyncio.create_task(hold(name, name != "W")) for name in "abcdeWf"]
+    await asyncio.sleep(0.01)
+    if is_cancelled:
+        tasks[5].cancel()
+    await asyncio.wait(tasks)
+    assert "".join(order) == ("abcdef" if is_cancelled else "abcWdef")
+    assert lock.is_free()
