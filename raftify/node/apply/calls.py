@@ -151,11 +151,12 @@ class CallLock:
     again.
 
     Slow reads must not stop the writes: 100 queries of 0.3 s would delay an entry for 30 s. So a
-    call that is no read moves to the front after a short wait. That entry waits for one query.
+    call that is no read moves to the front after a short wait.
 
     Invariants:
 
-    - Reads get the lock in the order of their calls. Neither they nor `apply` can starve.
+    - Reads get the lock in the order of their calls. Only the applier and one snapshot can pass
+      them. More such callers could pass them, and each other, without end.
     - While the lock is free, the first waiting task is awake.
     """
 
